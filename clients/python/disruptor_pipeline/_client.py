@@ -149,7 +149,7 @@ class Client:
             self._read_welcome(list(wire.split(message)))
         for kind, fields in wire.split(message):
             if kind == wire.REPLY:
-                self._read_outcome(fields, is_call=True)
+                self._read_reply(fields)
             else:
                 self._read_frame(kind, fields)
         if is_first and not (self.session.renewal or self.session.end):
@@ -170,7 +170,7 @@ class Client:
 
     def _read_frame(self, kind: int, fields: bytes) -> None:
         if kind == wire.ANSWER:
-            self._read_outcome(fields, is_call=False)
+            self._read_answer(fields)
         elif kind == wire.MESSAGE:
             _, sequence, sent_at = struct.unpack_from("<QqQ", fields)
             self.session.push(Arrival(sequence, sent_at, fields[24:]))
@@ -190,20 +190,25 @@ class Client:
         elif kind == wire.ERROR:
             raise errors.problem(fields)
 
-    def _read_outcome(self, fields: bytes, *, is_call: bool) -> None:
+    def _read_reply(self, fields: bytes) -> None:
         number, status, sequence = wire.OUTCOME.unpack_from(fields)
-        if is_call and status == wire.OK:
+        # Replies to later calls have later sequences.
+        if status == wire.OK and number >= self._last_reply_number:
+            self._last_reply_number = number
+            self._last_reply_sequence = sequence
             self.requests.seen = max(self.requests.seen, sequence)
-            if number >= self._last_reply_number:
-                self._last_reply_number = number
-                self._last_reply_sequence = sequence
-        request = (self.requests.calls if is_call else self.requests.queries).get(number)
-        if not request:
-            return
-        if not is_call and status in POSTPONING_STATUSES and self.requests.may_postpone(request):
-            asyncio.get_running_loop().call_later(self.next_delay_seconds(), self._send_again, request)
-            return
-        payload = fields[18:]
+        if call := self.requests.calls.get(number):
+            self._settle(call, status, sequence, fields[18:])
+
+    def _read_answer(self, fields: bytes) -> None:
+        number, status, sequence = wire.OUTCOME.unpack_from(fields)
+        query = self.requests.queries.get(number)
+        if query and status in POSTPONING_STATUSES and self.requests.may_postpone(query):
+            asyncio.get_running_loop().call_later(self.next_delay_seconds(), self._send_again, query)
+        elif query:
+            self._settle(query, status, sequence, fields[18:])
+
+    def _settle(self, request: Request, status: int, sequence: int, payload: bytes) -> None:
         outcome = (sequence, payload) if status == wire.OK else errors.problem(payload, status)
         self.requests.settle(request, outcome)
         self._failures = 0

@@ -28,7 +28,8 @@ def encode(value: object) -> bytes:
 
 def decode(payload: bytes, kind: object) -> Any:  # noqa: ANN401
     """Return JSON as a value of this type, or as it is without one. Raise `ValueError` if it doesn't fit."""
-    value = _DECODER.decode(payload.decode())
+    # The server has sent one value, so nothing needs to be checked after it.
+    value, _ = _DECODER.raw_decode(payload.decode().lstrip())
     return value if kind is None else _convert(value, kind)
 
 

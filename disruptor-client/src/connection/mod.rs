@@ -6,6 +6,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `table` | the requests in flight, their numbers and their outcomes |
+//! | `calls` | the order and the inputs of the unanswered calls |
 //! | `pending` | how callers wait |
 //! | `wait_queues` | how threads whose calls travel together are woken together |
 //! | `driver` | the thread: when to connect, retry, give up and end |
@@ -17,6 +18,7 @@
 //! | `encoding` | JSON or postcard |
 //! | `requests` | the same calls and queries over HTTP |
 
+mod calls;
 mod client_session;
 mod conversation;
 mod driver;
@@ -100,11 +102,13 @@ pub(crate) enum Turn {
 }
 
 /// No code that can panic runs while these locks are held, except for a waker's `clone`.
+#[inline]
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Lends this thread's buffer, so that requests and replies are converted without a lock or an allocation.
+#[inline]
 fn with_buffer<T>(task: impl FnOnce(&mut Vec<u8>) -> T) -> T {
     thread_local! {
         static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
@@ -164,6 +168,7 @@ impl Connection {
         connection
     }
 
+    #[inline]
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
@@ -194,11 +199,13 @@ impl Connection {
         let encoding = self.encoding_of(query);
         with_buffer(|buffer| {
             encoding.write(body, buffer)?;
-            Ok(pending::block_on(|context| self.poll_add(buffer, query, context)))
+            let wait = || pending::block_on(|context| self.poll_add(buffer, query, context));
+            Ok(self.try_add(buffer, query, None).unwrap_or_else(wait))
         })
         .map(|slot| Pending::new(Arc::clone(self), slot, encoding))
     }
 
+    #[inline]
     fn encoding_of(&self, query: Option<&QueryOptions>) -> Encoding {
         if query.is_some() { Encoding::Json } else { self.encoding }
     }
@@ -228,7 +235,7 @@ impl Connection {
         body: &[u8],
         query: Option<&QueryOptions>,
         context: &mut Context<'_>,
-    ) -> Poll<usize> {
+    ) -> Poll<u32> {
         self.try_add(body, query, Some(context.waker())).map_or(Poll::Pending, Poll::Ready)
     }
 
@@ -238,7 +245,7 @@ impl Connection {
         body: &[u8],
         query: Option<&QueryOptions>,
         waker: Option<&Waker>,
-    ) -> Option<usize> {
+    ) -> Option<u32> {
         let mut state = self.state();
         let is_lone = state.table.expects_lone_request();
         if let Some(refusal) = state.session.as_ref().and_then(ClientSession::refusal) {
@@ -259,7 +266,7 @@ impl Connection {
         Some(slot)
     }
 
-    fn cancel(&self, slot: usize) -> bool {
+    fn cancel(&self, slot: u32) -> bool {
         !self.maker.is_ancestor() && self.update_and_send(|state| state.table.cancel(slot))
     }
 

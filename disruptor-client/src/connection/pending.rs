@@ -22,13 +22,13 @@ use crate::http::no_response;
 pub struct Pending<R> {
     connection: Arc<Connection>,
     /// `None` once the outcome has been returned.
-    slot: Option<usize>,
+    slot: Option<u32>,
     encoding: Encoding,
     reply: PhantomData<fn() -> R>,
 }
 
 impl<R> Pending<R> {
-    pub(super) fn new(connection: Arc<Connection>, slot: usize, encoding: Encoding) -> Self {
+    pub(super) fn new(connection: Arc<Connection>, slot: u32, encoding: Encoding) -> Self {
         Self { connection, slot: Some(slot), encoding, reply: PhantomData }
     }
 
@@ -77,7 +77,10 @@ impl<R: DeserializeOwned> Future for Pending<R> {
             let sequence = ready!(state.table.poll_outcome(slot, payload, context.waker()));
             drop(state);
             self.slot = None;
-            Poll::Ready(Ok(Reply::new(sequence?, self.encoding.read(&self.connection.http, payload)?)))
+            Poll::Ready(Ok(Reply::new(
+                sequence.map_err(|error| *error)?,
+                self.encoding.read(&self.connection.http, payload)?,
+            )))
         })
     }
 }

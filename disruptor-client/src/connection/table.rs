@@ -1,13 +1,15 @@
 //! The requests in flight. Their slots and buffers are reused, so that a call allocates nothing.
 
-use std::collections::VecDeque;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, LastReply, MAX_QUERIES, MIN_MESSAGE_BYTES};
 use disruptor_api::{Code, Refusal, build};
+use smallvec::SmallVec;
 
+use super::calls::Calls;
 use super::encoding::Encoding;
 use super::requests::QueryOptions;
 use super::wait_queues::{WaitQueue, WaitQueues};
@@ -38,24 +40,30 @@ impl Default for Terms {
     }
 }
 
+/// What a request and its caller share. With a small reply, that is one cache line.
 #[derive(Default)]
+#[repr(align(64))]
 struct Slot {
-    /// The request's body, and after a success the reply.
-    bytes: Vec<u8>,
-    /// The reply's sequence, or the error.
-    outcome: Option<Result<i64, Box<Error>>>,
-    waker: Option<Waker>,
-    /// Whether the caller has dropped its handle.
-    is_forgotten: bool,
-    /// The last sequence that the client had seen when it first sent this call.
-    since: Option<i64>,
-    /// When the request first had to be retried.
-    failing_since: Option<Instant>,
+    state: SlotState,
+    /// A query's body, and after a success the reply.
+    bytes: SmallVec<[u8; 32]>,
+}
+
+#[derive(Default)]
+enum SlotState {
+    #[default]
+    Unanswered,
+    Awaited(Waker),
+    /// The caller has dropped its handle.
+    Forgotten,
+    /// With the reply's sequence.
+    Replied(i64),
+    Failed(Box<Error>),
 }
 
 struct Query {
     number: u64,
-    slot: usize,
+    slot: u32,
     options: QueryOptions,
     is_sent: bool,
     retry_at: Option<Instant>,
@@ -72,10 +80,8 @@ pub(super) enum Id {
 pub(super) struct Table {
     encoding: Encoding,
     slots: Vec<Slot>,
-    free: Vec<usize>,
-    /// The slot of each unanswered call, from the number `first` on. The first one is always unanswered.
-    calls: VecDeque<Option<usize>>,
-    first: u64,
+    free: Vec<u32>,
+    calls: Calls,
     /// The first call that the current link hasn't sent.
     unsent: u64,
     /// The last acknowledgement that the current link has sent.
@@ -84,6 +90,8 @@ pub(super) struct Table {
     next_query: u64,
     /// The queries that the current link has sent, and that no caller waits for.
     cancelled: Vec<u64>,
+    /// By slot: when an unanswered request first had to be retried.
+    failing_since: HashMap<u32, Instant>,
     terms: Terms,
     /// The number of requests in the last message that had any.
     last_message_requests: usize,
@@ -103,7 +111,7 @@ impl Table {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.calls.is_empty() && self.queries.is_empty()
+        self.calls.len() == 0 && self.queries.is_empty()
     }
 
     /// Whether a new request will probably stay alone. The first of a burst would take a sync of its own if it
@@ -123,7 +131,7 @@ impl Table {
     }
 
     pub(super) fn next_number(&self) -> u64 {
-        self.first + self.calls.len() as u64
+        self.calls.next_number()
     }
 
     pub(super) fn has_issued(&self, id: Id) -> bool {
@@ -134,12 +142,13 @@ impl Table {
     }
 
     /// Returns the slot of a new request. If there is no room, `waker` is woken when there may be.
+    #[inline]
     pub(super) fn try_add(
         &mut self,
         body: &[u8],
         query: Option<&QueryOptions>,
         waker: Option<&Waker>,
-    ) -> Option<usize> {
+    ) -> Option<u32> {
         let is_full = match query {
             Some(_) => self.queries.len() >= MAX_QUERIES,
             None => self.calls.len() >= self.terms.credit,
@@ -149,9 +158,9 @@ impl Table {
             return None;
         }
         let slot = self.free_slot();
-        self.slots[slot].bytes.extend_from_slice(body);
         match query {
             Some(options) => {
+                self.slots[slot as usize].bytes.extend_from_slice(body);
                 let number = self.next_query;
                 self.next_query += 1;
                 self.queries.push(Query {
@@ -162,23 +171,23 @@ impl Table {
                     retry_at: None,
                 });
             }
-            None => self.calls.push_back(Some(slot)),
+            None => self.calls.push(body, slot),
         }
         Some(slot)
     }
 
     /// Returns the slot of a request that fails without being sent.
-    pub(super) fn add_failed(&mut self, error: Error) -> usize {
+    pub(super) fn add_failed(&mut self, error: Error) -> u32 {
         let slot = self.free_slot();
-        self.slots[slot].outcome = Some(Err(Box::new(error)));
+        self.slots[slot as usize].state = SlotState::Failed(Box::new(error));
         slot
     }
 
     #[inline]
-    fn free_slot(&mut self) -> usize {
+    fn free_slot(&mut self) -> u32 {
         self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
-            self.slots.len() - 1
+            u32::try_from(self.slots.len() - 1).expect("so many slots would take 256 GiB")
         })
     }
 
@@ -191,85 +200,102 @@ impl Table {
     }
 
     pub(super) fn poll_answered_below(&mut self, number: u64, waker: &Waker) -> Poll<()> {
-        if self.first >= number {
+        if self.calls.first() >= number {
             return Poll::Ready(());
         }
         self.blocked.push(waker.clone());
         Poll::Pending
     }
 
-    pub(super) fn has_outcome(&self, index: usize) -> bool {
-        self.slots[index].outcome.is_some()
+    pub(super) fn has_outcome(&self, index: u32) -> bool {
+        matches!(self.slots[index as usize].state, SlotState::Replied(_) | SlotState::Failed(_))
     }
 
     /// Returns the queue that the outcome of a request will wake. A call that is already sent gets none.
-    pub(super) fn wait_queue(&mut self, index: usize) -> Option<Arc<WaitQueue>> {
-        let slot = &mut self.slots[index];
+    #[inline]
+    pub(super) fn wait_queue(&mut self, index: u32) -> Option<Arc<WaitQueue>> {
         // A task's waker stays, because it mustn't be dropped under the lock.
-        if slot.since.is_some() || slot.outcome.is_some() || slot.waker.is_some() {
+        if !matches!(self.slots[index as usize].state, SlotState::Unanswered) {
             return None;
         }
+        let unsent_calls = self.calls.unanswered(self.calls.sent_end()).rev().map(|(_, slot)| slot);
+        unsent_calls.chain(self.queries.iter().rev().map(|query| query.slot)).find(|slot| *slot == index)?;
         let queue = self.wait_queues.join();
-        slot.waker = Some(Arc::clone(&queue).into());
+        self.slots[index as usize].state = SlotState::Awaited(Arc::clone(&queue).into());
         Some(queue)
     }
 
-    /// Swaps the reply into `payload`, frees the slot, and returns the reply's sequence.
+    /// Appends the reply to `payload`, frees the slot, and returns the reply's sequence.
+    #[inline]
     pub(super) fn poll_outcome(
         &mut self,
-        index: usize,
+        index: u32,
         payload: &mut Vec<u8>,
         waker: &Waker,
-    ) -> Poll<Result<i64, Error>> {
-        let slot = &mut self.slots[index];
-        let Some(outcome) = slot.outcome.take() else {
-            slot.waker.get_or_insert_with(|| waker.clone()).clone_from(waker);
-            return Poll::Pending;
+    ) -> Poll<Result<i64, Box<Error>>> {
+        let slot = &mut self.slots[index as usize];
+        let outcome = match std::mem::take(&mut slot.state) {
+            SlotState::Replied(sequence) => Ok(sequence),
+            SlotState::Failed(error) => Err(error),
+            state => {
+                let kept = match state {
+                    SlotState::Awaited(old) if old.will_wake(waker) => old,
+                    _ => waker.clone(),
+                };
+                slot.state = SlotState::Awaited(kept);
+                return Poll::Pending;
+            }
         };
-        std::mem::swap(&mut slot.bytes, payload);
+        payload.extend_from_slice(&slot.bytes);
         self.release(index);
-        Poll::Ready(outcome.map_err(|error| *error))
+        Poll::Ready(outcome)
     }
 
     /// Frees a slot as soon as its request is answered. Returns its waker.
-    pub(super) fn forget(&mut self, index: usize) -> Option<Waker> {
-        let slot = &mut self.slots[index];
-        slot.is_forgotten = true;
-        let waker = slot.waker.take();
-        if slot.outcome.take().is_some() {
-            self.release(index);
+    pub(super) fn forget(&mut self, index: u32) -> Option<Waker> {
+        match std::mem::replace(&mut self.slots[index as usize].state, SlotState::Forgotten) {
+            SlotState::Awaited(waker) => return Some(waker),
+            SlotState::Replied(_) | SlotState::Failed(_) => self.release(index),
+            SlotState::Unanswered | SlotState::Forgotten => {}
         }
-        waker
+        None
     }
 
     /// Stops sending a request, whose caller must then [forget](Self::forget) it. Returns true if it is a call that
     /// no server has seen, or a query.
-    pub(super) fn cancel(&mut self, index: usize) -> bool {
+    pub(super) fn cancel(&mut self, index: u32) -> bool {
         let Some((id, _)) = self.unanswered().find(|(_, slot)| *slot == index) else { return false };
         let sent = self.queries.iter().find(|query| query.slot == index && query.is_sent);
         if let Some(query) = sent {
             self.cancelled.push(query.number);
         }
-        let is_unseen = self.slots[index].since.is_none();
+        let is_unseen = !self.may_be_applied(id);
         self.settle(id, Err(Error::data("the request was cancelled")));
         is_unseen
     }
 
-    fn release(&mut self, index: usize) {
-        let slot = &mut self.slots[index];
+    /// Whether this unanswered request is a call that a server may have.
+    fn may_be_applied(&self, id: Id) -> bool {
+        matches!(id, Id::Call(number) if number < self.calls.sent_end())
+    }
+
+    #[inline]
+    fn release(&mut self, index: u32) {
+        let slot = &mut self.slots[index as usize];
+        slot.state = SlotState::Unanswered;
         slot.bytes.clear();
         if slot.bytes.capacity() > MAX_KEPT_BYTES {
-            slot.bytes = Vec::new();
+            slot.bytes = SmallVec::new();
         }
-        (slot.is_forgotten, slot.since, slot.failing_since) = (false, None, None);
         self.free.push(index);
     }
 
     /// Returns the `since` of a hello.
     pub(super) fn since(&self) -> Option<i64> {
-        self.calls.iter().flatten().find_map(|slot| self.slots[*slot].since)
+        self.calls.since()
     }
 
+    #[inline]
     pub(super) fn see(&mut self, sequence: i64) {
         self.seen = self.seen.max(sequence);
     }
@@ -277,15 +303,15 @@ impl Table {
     /// Lets the server forget the replies that no caller needs.
     #[inline]
     pub(super) fn write_acknowledgement(&mut self, message: &mut Vec<u8>) {
-        if self.acknowledged < self.first {
-            self.acknowledged = self.first;
-            Frame::Ack { below: self.first }.encode(message);
+        if self.acknowledged < self.calls.first() {
+            self.acknowledged = self.calls.first();
+            Frame::Ack { below: self.acknowledged }.encode(message);
         }
     }
 
     /// Starts over on a new link, which has sent nothing.
     pub(super) fn begin(&mut self, terms: Terms, sequence: i64) {
-        (self.terms, self.seen, self.unsent, self.acknowledged) = (terms, sequence, self.first, 0);
+        (self.terms, self.seen, self.unsent, self.acknowledged) = (terms, sequence, self.calls.first(), 0);
         self.queries.iter_mut().for_each(|query| query.is_sent = false);
         self.cancelled.clear();
         self.woken.append(&mut self.blocked);
@@ -296,6 +322,7 @@ impl Table {
     pub(super) fn write(&mut self, message: &mut Vec<u8>) -> bool {
         let mut requests = 0;
         let is_full = self.write_requests(message, &mut requests);
+        self.calls.note_sent(self.unsent, self.seen);
         if requests > 0 {
             self.last_message_requests = requests;
         }
@@ -310,27 +337,22 @@ impl Table {
             message.is_empty() || message.len() + bytes + OVERHEAD_BYTES <= MIN_MESSAGE_BYTES
         };
         loop {
-            self.unsent = self.unsent.max(self.first);
-            let (number, position) = (self.unsent, (self.unsent - self.first) as usize);
-            let Some(&entry) = self.calls.get(position).filter(|_| position < self.terms.credit) else {
+            self.unsent = self.unsent.max(self.calls.first());
+            let number = self.unsent;
+            if number >= self.calls.first() + self.calls.len().min(self.terms.credit) as u64 {
                 break;
-            };
-            if let Some(index) = entry {
-                let slot = &self.slots[index];
-                let bytes = slot.bytes.len();
+            }
+            if let Some(bytes) = self.calls.input(number).map(<[u8]>::len) {
                 if bytes > max_bytes {
-                    let error = too_large(bytes, max_bytes);
                     // A server with a higher limit may have taken the call before.
-                    let error = if slot.since.is_some() { in_doubt(error) } else { error };
-                    self.settle(Id::Call(number), Err(error));
+                    self.fail(Id::Call(number), too_large(bytes, max_bytes));
                 } else if fits(message, bytes) {
                     self.write_acknowledgement(message);
-                    let slot = &mut self.slots[index];
-                    slot.since.get_or_insert(self.seen);
+                    let input = self.calls.input(number).expect("it is still unanswered");
                     *requests += 1;
                     match self.encoding {
-                        Encoding::Json => Frame::Call { number, input: &slot.bytes }.encode(message),
-                        Encoding::Binary => Frame::BinaryCall { number, input: &slot.bytes }.encode(message),
+                        Encoding::Json => Frame::Call { number, input }.encode(message),
+                        Encoding::Binary => Frame::BinaryCall { number, input }.encode(message),
                     }
                 } else {
                     return true;
@@ -340,7 +362,7 @@ impl Table {
         }
         while let Some(query) = self.queries.iter_mut().find(|it| !it.is_sent && it.retry_at.is_none()) {
             let (QueryOptions { timeout, after, name }, body) =
-                (&query.options, &self.slots[query.slot].bytes);
+                (&query.options, &self.slots[query.slot as usize].bytes);
             let (number, name) = (query.number, name.as_deref().unwrap_or_default());
             let bytes = name.len() + body.len();
             if bytes > max_bytes || name.len() > u16::MAX.into() {
@@ -361,6 +383,7 @@ impl Table {
 
     /// Stores a request's outcome: the sequence and the payload of its reply, or an error. Returns false if no
     /// such request is unanswered.
+    #[inline]
     pub(super) fn settle(&mut self, id: Id, outcome: Result<(i64, &[u8]), Error>) -> bool {
         if let (Id::Call(number), Ok((sequence, _))) = (id, &outcome) {
             self.see(*sequence);
@@ -372,32 +395,39 @@ impl Table {
         if !self.blocked.is_empty() {
             self.woken.append(&mut self.blocked);
         }
-        let slot = &mut self.slots[index];
-        if slot.is_forgotten {
-            self.release(index);
-            return true;
+        if !self.failing_since.is_empty() {
+            self.failing_since.remove(&index);
         }
+        let slot = &mut self.slots[index as usize];
         slot.bytes.clear();
-        slot.outcome = Some(outcome.map_err(Box::new).map(|(sequence, payload)| {
-            slot.bytes.extend_from_slice(payload);
-            sequence
-        }));
-        // The threads of a wait queue share their waker.
-        let waker = slot.waker.take().filter(|new| !self.woken.last().is_some_and(|it| it.will_wake(new)));
-        self.woken.extend(waker);
+        let state = match outcome {
+            Ok((sequence, payload)) => {
+                slot.bytes.extend_from_slice(payload);
+                SlotState::Replied(sequence)
+            }
+            Err(error) => SlotState::Failed(Box::new(error)),
+        };
+        match std::mem::replace(&mut slot.state, state) {
+            SlotState::Forgotten => self.release(index),
+            // The threads of a wait queue share their waker.
+            SlotState::Awaited(new) if !self.woken.last().is_some_and(|it| it.will_wake(&new)) => {
+                self.woken.push(new);
+            }
+            _ => {}
+        }
         true
     }
 
-    fn remove(&mut self, id: Id) -> Option<usize> {
+    /// Fails an unanswered request with an error that may concern only its last attempt.
+    fn fail(&mut self, id: Id, error: Error) {
+        let error = if self.may_be_applied(id) { in_doubt(error) } else { error };
+        self.settle(id, Err(error));
+    }
+
+    #[inline]
+    fn remove(&mut self, id: Id) -> Option<u32> {
         match id {
-            Id::Call(number) => {
-                let slot = self.calls.get_mut(usize::try_from(number.checked_sub(self.first)?).ok()?)?.take();
-                while let Some(None) = self.calls.front() {
-                    self.calls.pop_front();
-                    self.first += 1;
-                }
-                slot
-            }
+            Id::Call(number) => self.calls.remove(number),
             Id::Query(number) => {
                 let position = self.queries.iter().position(|query| query.number == number)?;
                 Some(self.queries.remove(position).slot)
@@ -405,15 +435,14 @@ impl Table {
         }
     }
 
-    fn unanswered(&self) -> impl Iterator<Item = (Id, usize)> {
-        let calls =
-            (self.first..).zip(&self.calls).filter_map(|(number, slot)| Some((Id::Call(number), (*slot)?)));
+    fn unanswered(&self) -> impl Iterator<Item = (Id, u32)> {
+        let calls = self.calls.unanswered(0).map(|(number, slot)| (Id::Call(number), slot));
         self.queries.iter().map(|query| (Id::Query(query.number), query.slot)).chain(calls)
     }
 
     /// Gives each request its whole time for retries again.
     pub(super) fn renew_patience(&mut self) {
-        self.slots.iter_mut().for_each(|slot| slot.failing_since = None);
+        self.failing_since.clear();
     }
 
     /// Fails the requests that have been retried for `limit`. Returns the time that the next one has left, or
@@ -421,11 +450,9 @@ impl Table {
     pub(super) fn give_up(&mut self, error: &Error, limit: Duration) -> Option<Duration> {
         let (now, mut shortest) = (Instant::now(), None::<Duration>);
         for (id, index) in self.unanswered().collect::<Vec<_>>() {
-            let slot = &mut self.slots[index];
-            let left = limit.saturating_sub(now - *slot.failing_since.get_or_insert(now));
+            let left = limit.saturating_sub(now - *self.failing_since.entry(index).or_insert(now));
             if left.is_zero() {
-                let error = if slot.since.is_some() { in_doubt(error.clone()) } else { error.clone() };
-                self.settle(id, Err(error));
+                self.fail(id, error.clone());
             } else {
                 shortest = Some(shortest.map_or(left, |shortest| shortest.min(left)));
             }
@@ -435,20 +462,23 @@ impl Table {
 
     /// Fails the calls that a server may have, when they can't be repeated safely.
     pub(super) fn give_up_sent_calls(&mut self, error: &Error) {
-        let sent = self.unanswered().filter(|(_, slot)| self.slots[*slot].since.is_some());
+        let sent = self.unanswered().filter(|(id, _)| self.may_be_applied(*id));
         for (id, _) in sent.collect::<Vec<_>>() {
-            self.settle(id, Err(in_doubt(error.clone())));
+            self.fail(id, error.clone());
         }
     }
 
     /// Returns a copy of the next request to send over HTTP.
     pub(super) fn next_request(&mut self) -> Option<(Id, Vec<u8>, Option<QueryOptions>)> {
-        let (id, slot) = self.unanswered().next()?;
-        match self.queries.first_mut() {
-            Some(query) => query.is_sent = true,
-            None => self.slots[slot].since = Some(self.seen),
+        if let Some(query) = self.queries.first_mut() {
+            query.is_sent = true;
+            let body = self.slots[query.slot as usize].bytes.to_vec();
+            return Some((Id::Query(query.number), body, Some(query.options.clone())));
         }
-        Some((id, self.slots[slot].bytes.clone(), self.queries.first().map(|query| query.options.clone())))
+        let number = self.calls.first();
+        let input = self.calls.input(number)?.to_vec();
+        self.calls.note_sent(number + 1, self.seen);
+        Some((Id::Call(number), input, None))
     }
 
     /// Lets a query be sent again after `delay`. Returns false if it has been retried for `limit`.
@@ -457,7 +487,7 @@ impl Table {
             return false;
         };
         let now = Instant::now();
-        let left = limit.saturating_sub(now - *self.slots[query.slot].failing_since.get_or_insert(now));
+        let left = limit.saturating_sub(now - *self.failing_since.entry(query.slot).or_insert(now));
         (query.is_sent, query.retry_at) = (false, Some(now + delay.min(left)));
         !left.is_zero()
     }
