@@ -1,8 +1,10 @@
-//! The two ways to call the service. Every call adds 1.
+//! The ways to call the service. Every call adds 1.
 
 use std::io::{BufRead, BufReader, Write, stdin};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::process::{Child, ChildStderr, Command, Stdio};
+use std::task::{Context, Waker};
 
 use disruptor_client::Client;
 use disruptor_service::{Pending, Service};
@@ -41,6 +43,24 @@ impl Caller for InProcess {
         for pending in self.in_flight.drain(..) {
             pending.wait().expect("answered");
         }
+    }
+}
+
+/// Polls each call once, as a task would.
+pub(crate) struct Polled(pub(crate) InProcess);
+
+impl Caller for Polled {
+    fn send(&mut self, calls: usize) {
+        let InProcess { service, in_flight } = &mut self.0;
+        let sent = (0..calls).map(|_| service.send(&1).expect("accepted"));
+        in_flight.extend(sent.filter_map(|mut call| {
+            let polled = Pin::new(&mut call).poll(&mut Context::from_waker(Waker::noop()));
+            polled.map(|outcome| outcome.expect("answered")).is_pending().then_some(call)
+        }));
+    }
+
+    fn wait(&mut self) {
+        self.0.wait();
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::Instant;
 use disruptor_engine::Stream;
 use testkit::Patience;
 
-use callers::{Caller, InProcess, Remote};
+use callers::{Caller, InProcess, Polled, Remote};
 use limits::{PER_RUN, PER_TICK, PerBatch, TICK_MILLIS, WAKE_UPS_PER_READ};
 
 /// The caller starts `in_flight` calls and waits for their replies, `rounds` times.
@@ -95,8 +95,9 @@ fn excesses(counts: &Counts, per_batch: PerBatch) -> Vec<String> {
 fn calls_stay_within_their_limits() {
     let running = service::start();
     let log = running.service.log().expect("the service is attached");
-    let ways: [(_, &mut dyn Caller, _); 2] = [
+    let ways: [(_, &mut dyn Caller, _); 3] = [
         ("in process", &mut InProcess::new(running.service.clone()), limits::IN_PROCESS),
+        ("as tasks", &mut Polled(InProcess::new(running.service.clone())), limits::AS_TASKS),
         ("over a connection", &mut Remote::start(running.server.address()), limits::OVER_A_CONNECTION),
     ];
     let (mut calls, mut failures) = (0, Vec::new());

@@ -18,6 +18,10 @@ pub(crate) type Limits = [PerBatch; 2];
 pub(crate) const IN_PROCESS: Limits =
     [PerBatch { allocations: 8, wake_ups: 5 }, PerBatch { allocations: 30, wake_ups: 10 }];
 
+/// For such calls that are awaited. A batch's calls share their timer.
+pub(crate) const AS_TASKS: Limits =
+    [PerBatch { allocations: 12, wake_ups: 5 }, PerBatch { allocations: 40, wake_ups: 10 }];
+
 /// For calls through `disruptor_client::Service`, without the client's process.
 pub(crate) const OVER_A_CONNECTION: Limits =
     [PerBatch { allocations: 5, wake_ups: 6 }, PerBatch { allocations: 30, wake_ups: 10 }];

@@ -267,7 +267,7 @@ fn conflict(actual: Option<Sequence>) -> ApiError {
     let detail = format!("the condition doesn't hold, because {found}");
     let mut failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
     failure.0.actual = Some(actual.unwrap_or(-1));
-    failure.help("read the new events, and then publish with the sequence of the last event")
+    failure.help("read the new events, and then publish with the last one's id, SEQUENCE@TIME")
 }
 
 /// The error for an append whose condition on an event key can't be checked. No retained event has that key,

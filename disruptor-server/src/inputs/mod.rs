@@ -141,7 +141,8 @@ struct State {
 
 /// Returns why the operator doesn't allow an input, if that is so.
 fn refusal(input: &InputDefinition, sources: &Sources) -> Option<String> {
-    kind(input).check(sources).into_iter().find(|it| it.code == Code::NotAllowed).map(|it| it.text)
+    let problem = kind(input).check(sources).into_iter().find(|it| it.code == Code::NotAllowed)?;
+    Some(format!("{}: {}", problem.text, problem.help.unwrap_or_default()))
 }
 
 impl Inputs {

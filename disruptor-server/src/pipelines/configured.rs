@@ -50,7 +50,8 @@ fn consistency_mismatch(entry: &Definition, stored: &Definition) -> Option<Probl
     let (is, help) = if stored.is_replicated() {
         ("replicated", "remove `consistency` from its entry".to_owned())
     } else {
-        ("local", format!("run `disruptor cluster replicate {name}` against this server"))
+        let replicate = format!("run `disruptor cluster replicate {name}` against this server");
+        ("local", format!("remove `consistency` from its entry, or in a cluster {replicate}"))
     };
     Some(Problem::new(format!("`{name}` is {is}, against its `consistency` in the configuration")).help(help))
 }

@@ -184,11 +184,27 @@ fn a_tag_does_not_match_another_event_with_the_same_sequence() {
 
     let server = start(scratch.path());
     let address = server.address();
-    post(address, &format!("key=a&expect={}", kept.trim_matches('"')), &[], "3").expect(200);
+    post(address, &format!("key=a&expect={}", kept.replace('"', "%22")), &[], "3").expect(200);
     let read = |header: String| call(address, &format!("GET {EVENTS}"), &[&header], b"").status;
     assert_eq!([read(format!("If-None-Match: {lost}")), read(format!("If-Match: {lost}"))], [200, 412]);
     assert_eq!(read(format!("If-None-Match: {}", tag_of(address))), 304);
     post(address, "key=a", &[&format!("If-Match: {lost}")], "4").expect(412);
     post(address, &format!("key=a&expect={}", lost.trim_matches('"')), &[], "4").expect(412);
     post(address, "key=a", &["If-Match: \"1\""], "4").expect(200);
+}
+
+#[test]
+fn a_tag_that_retention_has_made_unverifiable_is_refused() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let events = "/api/v1/disruptor/brief/events";
+    curl(server.address(), "/api/v1/disruptor", r#"{"name": "brief", "retention": "100 ms"}"#).expect(201);
+    let tag = curl(server.address(), events, "1").expect(200).header("etag").expect("a tag").to_owned();
+    testkit::until("retention to remove it", || get(server.address(), events).text().trim().is_empty());
+    server.stop(testkit::LONG).expect("stopped");
+    let server = start(scratch.path());
+    let publish =
+        |tag: &str| call(server.address(), &format!("POST {events}"), &[&format!("If-Match: {tag}")], b"2");
+    publish(&tag).expect(412);
+    publish(get(server.address(), events).header("etag").expect("a tag")).expect(200);
 }

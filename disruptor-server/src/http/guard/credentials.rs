@@ -127,7 +127,7 @@ fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Resul
         let detail = "a ticket allows only reading events, or connecting to a service";
         return Err(unauthorized(detail, SEND_TOKEN));
     };
-    let help = "create a new ticket, and reconnect with `last_event_id`";
+    let help = "create a new ticket. A reader then resumes with `last_event_id`";
     // One of the server's tokens, `policy.tokens`, must have issued the ticket. A server without tokens never
     // gets here, because `needs_check` lets such a ticket through unchecked.
     verify(policy, ticket, &policy.tokens, purpose, help)

@@ -25,7 +25,9 @@ pub(super) enum Expectation {
 
 /// Parses the id of an event. `none` means that there is no event yet, and becomes the sequence -1.
 fn parse_event(text: &str) -> Option<LastEvent> {
-    let id = if text == "none" { "-1" } else { text };
+    // Quotes are optional. Accept a weak tag such as `W/"7"` too, because proxies that compress a response
+    // weaken its tag.
+    let id = if text == "none" { "-1" } else { text.trim_start_matches("W/").trim_matches('"') };
     id.parse().ok()
 }
 
@@ -45,7 +47,7 @@ impl Expectation {
             Some(last) => Ok(Some(Self::Key(last))),
             None if expect == "none-retained" => Ok(Some(Self::NoRetainedEvent)),
             None => Err(ApiError::invalid_parameter(
-                "`expect` must be a sequence, SEQUENCE@TIME, `none` or `none-retained`",
+                "`expect` must be an ETag, a sequence, SEQUENCE@TIME, `none` or `none-retained`",
             )),
         }
     }
@@ -60,11 +62,8 @@ impl Expectation {
         if tags == ["*"] {
             return None;
         }
-        // Quotes are optional. Accept a weak tag such as `W/"7"` too, because proxies that compress a
-        // response weaken its tag.
-        let ids = tags.iter().map(|tag| tag.trim_start_matches("W/").trim_matches('"'));
         // Drop each tag that isn't an event's id. If no tag is left, the condition always fails.
-        Some(Self::Pipeline(ids.filter_map(parse_event).collect()))
+        Some(Self::Pipeline(tags.into_iter().filter_map(parse_event).collect()))
     }
 
     fn events(&self) -> &[LastEvent] {
@@ -109,6 +108,13 @@ impl Expectation {
         }
         // For example, `SEQUENCE@TIME` is foreign if this pipeline's event at `SEQUENCE` has another time.
         let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted, key));
+        // If retention has removed the last event, nothing shows that it was the named one. The stream refuses
+        // that case for a key by itself.
+        let last = hosted.pipeline.stream().committed() - 1;
+        let is_unproven = |event: &LastEvent| {
+            key.is_none() && event.sequence == last && event.time.is_some() && hosted.time_of(last).is_none()
+        };
+        let own_events = own_events.filter(|event| !is_unproven(event));
         let sequences: Vec<Sequence> = own_events.map(|event| event.sequence).collect();
         if sequences.is_empty() {
             let detail = format!("the pipeline doesn't have the event {first_named}");

@@ -236,7 +236,8 @@ mod tests {
             Inputs::new(scratch.path(), definitions, is_replicated, Sources::default(), inlet, lease);
         // This thread stands for the input's, which is in the middle of a long scan.
         let progress = Arc::new(Progress::default());
-        inputs.started.set(vec![Arc::clone(&progress)]).expect("it hasn't started");
+        let name = inputs.definitions.keys().next().expect("there is one").clone();
+        crate::util::lock(&inputs.state).started.insert(name, Arc::clone(&progress));
         let positions = Positions::new(scratch.path(), "log", None);
         let mut known = AllKnown::new();
         known.sequence = 1;
