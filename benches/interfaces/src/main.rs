@@ -1,7 +1,7 @@
 //! Sets each interface beside its floor or its nearest peer, at one size and at ten times that.
 //!
-//! `interfaces [DIRECTORY [ROUNDS [ONLY]]]`, where `ONLY` is a part of the rows' names. The rows of Python and
-//! TypeScript need what `ci/setup --slow` installs.
+//! `interfaces [DIRECTORY [ROUNDS [ONLY]]]`, where `ONLY` is a part of the rows' names. The rows of Python
+//! and TypeScript need what `ci/setup --slow` installs.
 
 mod bank;
 mod in_process;

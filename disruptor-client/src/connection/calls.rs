@@ -104,7 +104,8 @@ impl Calls {
         numbers.filter_map(|number| Some((number, self.calls[(number - self.first) as usize].slot?)))
     }
 
-    /// Notes that a server may have the calls below `end`. `seen` is the last sequence that the client has seen.
+    /// Notes that a server may have the calls below `end`. `seen` is the last sequence that the client has
+    /// seen.
     pub(super) fn note_sent(&mut self, end: u64, seen: i64) {
         if end > self.sent_end() {
             self.sent.push_back((end, seen));

@@ -45,7 +45,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 /// works while the other callers are woken.
 const WAKE_UPS_PER_SEND: usize = 16;
 
-/// Calls that follow each other this closely share a message, until its first call has waited for the longer time.
+/// Calls that follow each other this closely share a message, until its first call has waited for the longer
+/// time.
 const MAX_GAP_IN_BURST: Duration = Duration::from_micros(1);
 const MAX_BURST_TIME: Duration = Duration::from_micros(30);
 
@@ -187,7 +188,8 @@ impl<'a> Conversation<'a> {
         }
     }
 
-    /// Lets the caller that has woken this thread add its further calls, which would need a sync of their own.
+    /// Lets the caller that has woken this thread add its further calls, which would need a sync of their
+    /// own.
     fn wait_for_rest_of_burst(&self) {
         let issued = || self.connection.state().table.issued();
         let began = Instant::now();
@@ -209,7 +211,8 @@ impl<'a> Conversation<'a> {
     fn wait(&mut self, poll: &mut Poll, events: &mut Events, timeout: Duration) -> io::Result<()> {
         let mut has_events = |timeout| poll.poll(events, Some(timeout)).map(|()| !events.is_empty());
         let mut polled = Ok(false);
-        // Callers that keep several messages in flight don't wait for each reply, and need the core themselves.
+        // Callers that keep several messages in flight don't wait for each reply, and need the core
+        // themselves.
         let is_awaited = self.connection.state().table.has_one_message_at_most();
         let _timed = is_awaited.then(|| {
             self.polling.poll(|| {

@@ -114,8 +114,8 @@ impl Table {
         self.calls.len() == 0 && self.queries.is_empty()
     }
 
-    /// Whether a new request will probably stay alone. The first of a burst would take a sync of its own if it
-    /// were sent at once, and the others would wait for that sync.
+    /// Whether a new request will probably stay alone. The first of a burst would take a sync of its own if
+    /// it were sent at once, and the others would wait for that sync.
     pub(super) fn expects_lone_request(&self) -> bool {
         self.is_empty() && self.last_message_requests <= 1
     }

@@ -23,7 +23,8 @@ impl Consumer {
         self.may_use_fast_path = true;
     }
 
-    /// Makes [`wait_until`](Self::wait_until) notice the syncs of a write-ahead log, and not only its commits.
+    /// Makes [`wait_until`](Self::wait_until) notice the syncs of a write-ahead log, and not only its
+    /// commits.
     pub fn wake_at_syncs(&self) {
         self.core.unwritten.iter().for_each(|unwritten| unwritten.announce_syncs());
     }

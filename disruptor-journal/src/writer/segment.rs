@@ -88,8 +88,8 @@ impl Segment {
     }
 
     /// Opens an existing segment whose frames end at `end`. If the file has holes, nothing after the
-    /// frames counts as zeroed. A file that has another name is left alone, because the writer continues in a new
-    /// segment.
+    /// frames counts as zeroed. A file that has another name is left alone, because the writer continues in a
+    /// new segment.
     pub(crate) fn open_filled(
         path: &Entry,
         head: &segment::SegmentHead,

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 
 use crate::sync::thread;
 
-/// A thread polls for at most this long, and only if its last wait was shorter. A longer yield has given a busy
-/// thread its whole time slice, and a sleeper would have preempted that thread.
+/// A thread polls for at most this long, and only if its last wait was shorter. A longer yield has given a
+/// busy thread its whole time slice, and a sleeper would have preempted that thread.
 const SHORT_TIME: Duration = Duration::from_millis(1);
 
-/// The kernel looks for a better core mostly when it wakes a thread. Without a sleep now and then, two polling
-/// threads stay on one core while the other is idle.
+/// The kernel looks for a better core mostly when it wakes a thread. Without a sleep now and then, two
+/// polling threads stay on one core while the other is idle.
 const WAITS_PER_SLEEP: u64 = 64;
 
 /// After a slow yield, a thread doesn't poll for a pause, which doubles if the next one follows soon.

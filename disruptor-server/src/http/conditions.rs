@@ -38,8 +38,8 @@ fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
-/// Whether a comma-separated list of tags has `*` or one of the current tags. Quotes are optional, as they are
-/// in a publish request.
+/// Whether a comma-separated list of tags has `*` or one of the current tags. Quotes are optional, as they
+/// are in a publish request.
 fn has_tag(list: &str, current: &[&str], comparison: Comparison) -> bool {
     list.split(',').map(str::trim).any(|listed| {
         let listed = match comparison {

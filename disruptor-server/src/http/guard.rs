@@ -95,8 +95,8 @@ pub(super) fn check<B>(
         }
     }
     check_preconditions(method, path, headers)?;
-    // A long request, such as a read that follows a pipeline, may outlast its permission. Close its connection
-    // then. This applies to a request that this server forwards, too.
+    // A long request, such as a read that follows a pipeline, may outlast its permission. Close its
+    // connection then. This applies to a request that this server forwards, too.
     if let Some(connection) = request.extensions().get::<Connection>()
         && let Some(revocation) = revocation(app, access, method, path)
     {

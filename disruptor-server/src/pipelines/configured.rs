@@ -37,8 +37,8 @@ fn refuse(name: &str, reason: &str) -> Refusal {
     Refusal::Conflict(Problem::new(text).help(help))
 }
 
-/// A pipeline can't become local again, and only an operator can choose the server whose events are replicated.
-/// So an entry never changes which of the two a pipeline is.
+/// A pipeline can't become local again, and only an operator can choose the server whose events are
+/// replicated. So an entry never changes which of the two a pipeline is.
 fn consistency_mismatch(entry: &Definition, stored: &Definition) -> Option<Problem> {
     let name = &entry.name;
     if entry.consistency.is_none()

@@ -1,5 +1,6 @@
 //! The `filter` and `map` stages. A stage's thread evaluates each event, updates the counters, and detects
-//! the events that fail. Downstream stages look up its verdicts. They apply maps again, and readers apply both.
+//! the events that fail. Downstream stages look up its verdicts. They apply maps again, and readers apply
+//! both.
 
 use disruptor_api::Secret;
 use disruptor_engine::Event;

@@ -14,8 +14,8 @@ const WORDS: u64 = 1 << 14;
 const KNOWN: u64 = 0b01;
 const PASSED: u64 = 0b10;
 
-/// A cache: whoever misses an event applies the filter itself. It must not outlive its pipeline's open stream,
-/// within which a committed sequence names one event.
+/// A cache: whoever misses an event applies the filter itself. It must not outlive its pipeline's open
+/// stream, within which a committed sequence names one event.
 #[derive(Debug, Default)]
 pub(crate) struct Verdicts(OnceLock<Box<[AtomicU64]>>);
 

@@ -55,8 +55,8 @@ impl PureStage {
         Ok(Self { name: name.to_owned(), program: Arc::new(program), is_map, verdicts: None })
     }
 
-    /// Returns a copy whose clones tell each other which events have passed it. They must all get the events of
-    /// one open stream.
+    /// Returns a copy whose clones tell each other which events have passed it. They must all get the events
+    /// of one open stream.
     pub(crate) fn sharing_verdicts(&self) -> Self {
         Self { verdicts: (!self.is_map).then(Arc::default), ..self.clone() }
     }

@@ -276,7 +276,7 @@ fn a_stage_holds_its_events_back_while_its_target_is_not_allowed() {
 fn an_input_waits_while_its_directory_is_not_allowed() {
     let logs = tempfile::tempdir().expect("a directory");
     let allowed = json!({"allow": {"read": [logs.path()]}});
-    let write = |name: &str| std::fs::write(logs.path().join(name), format!("{name}\n")).expect("written");
+    let write = |name: &str| std::fs::write(logs.path().join(name), format!("{name:?}\n")).expect("written");
     let events = |site: &Site| site.send("GET", "/logs/events", &Value::Null).text().lines().count();
     let site = Site::new(&allowed);
     let inputs = json!({"all": {"file": {"path": logs.path().join("*.log")}}});
@@ -293,6 +293,13 @@ fn an_input_waits_while_its_directory_is_not_allowed() {
     assert_eq!(events(&site), 1);
     site.reload(&allowed).expect("reloaded");
     until("the second file is read", || events(&site) == 2);
+}
+
+#[test]
+fn an_edit_of_only_the_consistency_raises_an_alert() {
+    let site = Site::new(&json!({"pipelines": [{"name": "orders"}]}));
+    site.reload(&json!({"pipelines": [{"name": "orders", "consistency": "quorum"}]})).expect("reloaded");
+    until("the alert", || site.has_alert("`orders` is local, against its `consistency`"));
 }
 
 #[test]

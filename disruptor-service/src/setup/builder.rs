@@ -82,7 +82,8 @@ impl<D: Declaration> Builder<D> {
     }
 
     /// Sets the wait strategy of the feeder, the thread that decodes the log, and of each stage that declares
-    /// none. By default, they poll while calls follow each other closely, and an idle service uses no CPU time.
+    /// none. By default, they poll while calls follow each other closely, and an idle service uses no CPU
+    /// time.
     pub fn wait(mut self, wait: WaitStrategy) -> Self {
         self.config.placement.wait = Some(wait);
         self

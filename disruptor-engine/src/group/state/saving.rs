@@ -15,7 +15,8 @@ use crate::group::stored::{self, Head};
 /// A state up to this size fits into one block of the disk, so saving only its changes would gain nothing.
 const MAX_SMALL_STATE_BYTES: usize = 4_000;
 
-/// Returns what a save costs, in bytes. Similar events take hardly any room, but encoding visits each of them.
+/// Returns what a save costs, in bytes. Similar events take hardly any room, but encoding visits each of
+/// them.
 fn cost(encoded: &[u8], events: usize) -> usize {
     const BYTES_PER_VISIT: usize = 4;
     encoded.len().max(events * BYTES_PER_VISIT)
@@ -34,8 +35,9 @@ impl GroupState {
         let dispatcher_now = self.now();
         let system_now = SystemTime::now();
         let head = self.head();
-        // Since the last whole save, all saves of changes together may cost as much as that save. Beyond that,
-        // save the whole state again. Later saves repeat these changes, so there must be room for several.
+        // Since the last whole save, all saves of changes together may cost as much as that save. Beyond
+        // that, save the whole state again. Later saves repeat these changes, so there must be room for
+        // several.
         if let Some((changes, cost)) = self.encode_changes(&head, dispatcher_now, system_now)
             && 4 * cost <= self.change_bytes_left
         {

@@ -108,8 +108,8 @@ impl Expectation {
         }
         // For example, `SEQUENCE@TIME` is foreign if this pipeline's event at `SEQUENCE` has another time.
         let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted, key));
-        // If retention has removed the last event, nothing shows that it was the named one. The stream refuses
-        // that case for a key by itself.
+        // If retention has removed the last event, nothing shows that it was the named one. The stream
+        // refuses that case for a key by itself.
         let last = hosted.pipeline.stream().committed() - 1;
         let is_unproven = |event: &LastEvent| {
             key.is_none() && event.sequence == last && event.time.is_some() && hosted.time_of(last).is_none()
