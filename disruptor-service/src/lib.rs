@@ -101,7 +101,7 @@ macro_rules! disruptor {
 pub mod __private {
     pub use disruptor_pipeline::__private::*;
 
-    pub use crate::calls::clients::LastReply;
+    pub use crate::calls::clients::{LastReply, SendReplies};
     pub use crate::calls::retry::{Body, RepeatedInput};
     pub use crate::channels::Relay;
     pub use crate::requests::connection::{Connection, Hello};

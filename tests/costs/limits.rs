@@ -24,7 +24,7 @@ pub(crate) const AS_TASKS: Limits =
 
 /// For calls through `disruptor_client::Service`, without the client's process.
 pub(crate) const OVER_A_CONNECTION: Limits =
-    [PerBatch { allocations: 5, wake_ups: 6 }, PerBatch { allocations: 30, wake_ups: 10 }];
+    [PerBatch { allocations: 5, wake_ups: 5 }, PerBatch { allocations: 30, wake_ups: 10 }];
 
 /// The client decides in how many pieces its calls arrive, and each may wake the server.
 pub(crate) const WAKE_UPS_PER_READ: u64 = 1;

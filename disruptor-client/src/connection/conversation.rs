@@ -8,14 +8,13 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::Code;
 use disruptor_api::wire::{Frame, Frames, MIN_MESSAGE_BYTES, OK, Outcome, VERSION};
-use disruptor_runtime::__private::BriefPolling;
-use mio::{Events, Poll};
 use tungstenite::WebSocket;
 
 use super::client_session::Arrival;
 use super::handshake::{Stream, Timeouts, broken, parse_problem};
-use super::link::{Link, SOCKET};
+use super::link::Link;
 use super::table::{Id, Terms};
+use super::watcher::{WakeUp, Watcher};
 use super::{Connection, State};
 use crate::error::Error;
 use crate::http::{CONNECT_TIMEOUT, Settings};
@@ -49,6 +48,9 @@ const WAKE_UPS_PER_SEND: usize = 16;
 /// time.
 const MAX_GAP_IN_BURST: Duration = Duration::from_micros(1);
 const MAX_BURST_TIME: Duration = Duration::from_micros(30);
+
+/// If no caller has read replies for this long, the thread reads the socket again.
+const MAX_UNREAD_TIME: Duration = Duration::from_millis(10);
 
 /// How long the client waits for a server. A slow network looks like a dead server, so each timeout doubles
 /// whenever an attempt has lasted that long, until a server proves that it works.
@@ -104,7 +106,8 @@ pub(super) struct Conversation<'a> {
     pub(super) is_welcomed: bool,
     pub(super) has_replies: bool,
     news: News,
-    polling: BriefPolling,
+    /// `None` while it is lent to the callers.
+    watcher: Option<Box<Watcher>>,
     /// The callers to wake. It takes turns with the table's list, so that neither is allocated again.
     woken: Vec<Waker>,
 }
@@ -136,7 +139,7 @@ impl<'a> Conversation<'a> {
             is_welcomed: false,
             has_replies: false,
             news: News::default(),
-            polling: BriefPolling::default(),
+            watcher: None,
             woken: Vec::new(),
         }
     }
@@ -147,9 +150,9 @@ impl<'a> Conversation<'a> {
 
     pub(super) fn run(&mut self, socket: WebSocket<Stream>) -> Result<(), Error> {
         let (connection, settings) = (self.connection, &self.connection.http.settings);
-        let mut poll = Poll::new().map_err(|error| self.broken(error))?;
-        let mut events = Events::with_capacity(2);
-        let link = Arc::new(Link::new(socket, &poll).map_err(|error| self.broken(error))?);
+        let watcher = Watcher::new().map_err(|error| self.broken(error))?;
+        let link = Arc::new(Link::new(socket, watcher.registry()).map_err(|error| self.broken(error))?);
+        self.watcher = Some(watcher);
         if !settings.other_urls.is_empty() {
             link.limit_retransmissions(self.patience.tcp).map_err(|error| self.broken(error))?;
         }
@@ -163,83 +166,87 @@ impl<'a> Conversation<'a> {
             waiting_since: None,
             sign_of_life_at: now,
         };
+        let mut wake_up = WakeUp::default();
         loop {
-            while let Some(message) = link.receive().map_err(|error| self.broken(error))? {
+            self.watcher = self.watcher.take().or_else(|| connection.state().loan.take_back());
+            while self.watcher.is_some()
+                && let Some(message) = link.receive().map_err(|error| self.broken(error))?
+            {
                 self.deliver(&message, &link)?;
             }
-            if events.iter().any(|event| event.token() != SOCKET) {
+            if wake_up.by_caller {
                 self.wait_for_rest_of_burst();
             }
-            let Some(timeout) = self.look(&link, &events, &mut clock)? else {
+            let Some(timeout) = self.look(&link, wake_up, &mut clock)? else {
                 link.close();
                 return Ok(());
             };
-            if let Err(error) = link.send(connection) {
-                // The server may have sent replies and its reason before it closed the connection.
-                while let Ok(Some(message)) = link.receive() {
-                    self.deliver(&message, &link)?;
+            match link.send(connection) {
+                Ok(true) => {}
+                // Only the watcher tells when the socket has room again.
+                Ok(false) => connection.state().loan.recall(),
+                Err(error) => {
+                    // The server may have sent replies and its reason before it closed the connection.
+                    while let Ok(Some(message)) = link.receive() {
+                        self.deliver(&message, &link)?;
+                    }
+                    return Err(self.broken(error));
                 }
-                return Err(self.broken(error));
             }
-            match self.wait(&mut poll, &mut events, timeout) {
-                Err(error) if error.kind() != ErrorKind::Interrupted => return Err(self.broken(error)),
-                _ => {}
-            }
+            wake_up = self.wait(timeout).map_err(|error| self.broken(error))?;
         }
     }
 
     /// Lets the caller that has woken this thread add its further calls, which would need a sync of their
     /// own.
     fn wait_for_rest_of_burst(&self) {
-        let issued = || self.connection.state().table.issued();
+        let unsent =
+            || Some(self.connection.state()).filter(|it| it.table.has_unsent()).map(|it| it.table.issued());
         let began = Instant::now();
-        loop {
-            let before = issued();
+        while let Some(before) = unsent() {
             // This thread may have preempted that caller.
             thread::yield_now();
             let resumed = Instant::now();
             while resumed.elapsed() < MAX_GAP_IN_BURST {
                 std::hint::spin_loop();
             }
-            if issued() == before || began.elapsed() >= MAX_BURST_TIME {
+            if unsent().is_none_or(|now| now == before) || began.elapsed() >= MAX_BURST_TIME {
                 return;
             }
         }
     }
 
     /// Waits for the socket or a caller.
-    fn wait(&mut self, poll: &mut Poll, events: &mut Events, timeout: Duration) -> io::Result<()> {
-        let mut has_events = |timeout| poll.poll(events, Some(timeout)).map(|()| !events.is_empty());
-        let mut polled = Ok(false);
+    fn wait(&mut self, timeout: Duration) -> io::Result<WakeUp> {
+        let Some(watcher) = &mut self.watcher else {
+            thread::park_timeout(timeout.min(MAX_UNREAD_TIME));
+            return Ok(WakeUp { by_caller: self.connection.state().is_woken, ..WakeUp::default() });
+        };
         // Callers that keep several messages in flight don't wait for each reply, and need the core
         // themselves.
         let is_awaited = self.connection.state().table.has_one_message_at_most();
-        let _timed = is_awaited.then(|| {
-            self.polling.poll(|| {
-                polled = has_events(Duration::ZERO);
-                !matches!(polled, Ok(false))
-            })
-        });
-        if polled? { Ok(()) } else { has_events(timeout).map(drop) }
+        watcher.wait(timeout, is_awaited)
     }
 
     /// Checks the timeouts, and queues what is due. Returns how long to sleep, or `None` if the link isn't needed.
-    fn look(&mut self, link: &Link, events: &Events, clock: &mut Clock) -> Result<Option<Duration>, Error> {
+    fn look(&mut self, link: &Link, wake_up: WakeUp, clock: &mut Clock) -> Result<Option<Duration>, Error> {
         let settings = &self.connection.http.settings;
         let has_others = !settings.other_urls.is_empty();
         let now = Instant::now();
-        let news = std::mem::take(&mut self.news);
-        let mut socket_events = events.iter().filter(|event| event.token() == SOCKET);
-        let has_bytes = news.has_bytes || socket_events.clone().any(|event| event.is_readable());
-        if news.has_other_frame || (socket_events.next().is_some() && !news.has_heartbeat) {
+        let mut state = self.connection.state();
+        let mut news = std::mem::take(&mut self.news);
+        news.has_other_frame |= state.loan.take_has_replies();
+        let has_bytes = news.has_bytes || news.has_other_frame || wake_up.is_readable;
+        if news.has_other_frame || (wake_up.by_socket && !news.has_heartbeat) {
             clock.active_at = now;
             clock.waiting_since = None;
+        } else if now - clock.active_at >= MAX_UNREAD_TIME {
+            state.loan.recall();
         }
 
-        let mut state = self.connection.state();
         state.is_woken = false;
         if state.is_done_with_link(now - clock.active_at >= IDLE_TIMEOUT) {
-            state.link = None;
+            state.end_link();
             return Ok(None);
         }
         let retry_at = state.table.release_queries(now);
@@ -262,7 +269,11 @@ impl<'a> Conversation<'a> {
             return Err(self.broken(io::Error::from(ErrorKind::TimedOut)));
         }
 
-        if has_others && has_requests && now - clock.active_at >= PONG_INTERVAL && events.is_empty() {
+        if has_others
+            && has_requests
+            && now - clock.active_at >= PONG_INTERVAL
+            && wake_up == WakeUp::default()
+        {
             link.queue_pong();
         }
         if let Some((_, frame)) = session.filter(|(silence, _)| now - clock.sign_of_life_at >= *silence / 4) {
@@ -280,8 +291,10 @@ impl<'a> Conversation<'a> {
         let was_welcomed = self.is_welcomed;
         let mut retried = None;
         let mut state = connection.state();
-        let mut frames = Frames::new(message);
+        let reply_bytes = if self.has_replies { state.table.settle_replies(message) } else { 0 };
+        let mut frames = Frames::at(message, reply_bytes);
         self.news.has_bytes = true;
+        self.news.has_other_frame |= reply_bytes > 0;
         let mut result = if was_welcomed { Ok(()) } else { self.read_welcome(&mut state, frames.clone()) };
         if result.is_ok() {
             result = frames.try_for_each(|frame| {
@@ -292,6 +305,9 @@ impl<'a> Conversation<'a> {
         let has_begun = !was_welcomed && result.is_ok() && !state.is_done_with_link(false);
         if has_begun {
             state.link = Some(Arc::clone(link));
+        }
+        if result.is_ok() && self.has_replies && !state.has_waiters() {
+            state.loan.offer(&mut self.watcher);
         }
         state.collect_woken();
         std::mem::swap(&mut self.woken, &mut state.table.woken);

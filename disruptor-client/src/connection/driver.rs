@@ -148,7 +148,7 @@ impl Driver<'_> {
         };
         let mut conversation = Conversation::new(connection, server, &mut self.retries, &mut self.patience);
         let result = conversation.run(socket);
-        connection.state().link = None;
+        connection.state().end_link();
         *was_welcomed = conversation.is_welcomed;
         self.has_replies = conversation.has_replies;
         if conversation.is_welcomed {

@@ -1,15 +1,15 @@
-//! One open WebSocket. The connection's thread reads and writes it, and a lone caller writes to it.
+//! One open WebSocket, which the connection's thread and the callers share.
 
 use std::io::{self, ErrorKind};
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mio::{Interest, Poll, Token, Waker};
+use mio::{Interest, Registry, Token, Waker};
 use tungstenite::{Error, Message, WebSocket};
 
 use super::handshake::Stream;
-use super::{Connection, lock};
+use super::{Connection, State, lock};
 
 pub(super) const SOCKET: Token = Token(0);
 const WAKER: Token = Token(1);
@@ -27,6 +27,8 @@ struct Socket {
     owned: BytesMut,
     /// The error of a caller's write, for the thread.
     error: Option<Error>,
+    /// What a caller has received, and left to the thread.
+    unread: Option<Result<Bytes, Error>>,
 }
 
 /// Returns `None` if the socket would block.
@@ -38,10 +40,11 @@ fn unless_blocked<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
 }
 
 impl Link {
-    pub(super) fn new(mut stream: WebSocket<Stream>, poll: &Poll) -> io::Result<Self> {
-        poll.registry().register(stream.get_mut().tcp(), SOCKET, Interest::READABLE | Interest::WRITABLE)?;
-        let socket = Mutex::new(Socket { stream, message: Vec::new(), owned: BytesMut::new(), error: None });
-        Ok(Self { socket, waker: Waker::new(poll.registry(), WAKER)? })
+    pub(super) fn new(mut stream: WebSocket<Stream>, registry: &Registry) -> io::Result<Self> {
+        registry.register(stream.get_mut().tcp(), SOCKET, Interest::READABLE | Interest::WRITABLE)?;
+        let socket =
+            Socket { stream, message: Vec::new(), owned: BytesMut::new(), error: None, unread: None };
+        Ok(Self { socket: Mutex::new(socket), waker: Waker::new(registry, WAKER)? })
     }
 
     /// Makes the link fail once the server's machine hasn't acknowledged our bytes for this long. Only Linux
@@ -74,10 +77,16 @@ impl Link {
         }
     }
 
-    /// Makes the thread look at the table.
-    pub(super) fn wake(&self) {
-        // After an error, the thread still looks at its next tick.
-        let _ = self.waker.wake();
+    /// Releases the lock, and makes the thread look at the table. The thread also looks after a loan has begun
+    /// or ended, so it is harmless if that happens meanwhile.
+    pub(super) fn wake(&self, state: MutexGuard<'_, State>) {
+        let parked = state.loan.lender().cloned();
+        drop(state);
+        match parked {
+            Some(thread) => thread.unpark(),
+            // After an error, the thread still looks at its next tick.
+            None => drop(self.waker.wake()),
+        }
     }
 
     /// Sends from a caller's thread. Returns false if the connection's thread has to take over.
@@ -87,12 +96,11 @@ impl Link {
         sent.map_err(|error| socket.error = Some(error)) == Ok(true)
     }
 
-    /// Sends the table's unsent requests, as far as the socket takes them.
-    pub(super) fn send(&self, connection: &Connection) -> Result<(), Error> {
-        self.send_locked(&mut lock(&self.socket), connection).map(drop)
+    /// Sends the table's unsent requests, as far as the socket takes them. Returns false if it is full.
+    pub(super) fn send(&self, connection: &Connection) -> Result<bool, Error> {
+        self.send_locked(&mut lock(&self.socket), connection)
     }
 
-    /// Returns false if the socket is full.
     fn send_locked(&self, socket: &mut Socket, connection: &Connection) -> Result<bool, Error> {
         socket.error.take().map_or(Ok(()), Err)?;
         let mut has_more = true;
@@ -101,11 +109,7 @@ impl Link {
                 return Ok(true);
             }
             socket.message.clear();
-            has_more = connection.update(|state| {
-                // A caller may get here after the thread has moved on to another link.
-                state.link.as_deref().is_some_and(|link| std::ptr::eq(link, self))
-                    && state.write(&mut socket.message)
-            });
+            has_more = connection.update(|state| state.has_link(self) && state.write(&mut socket.message));
             if !socket.message.is_empty() {
                 socket.owned.extend_from_slice(&socket.message);
                 // The library keeps what the socket doesn't take.
@@ -118,6 +122,9 @@ impl Link {
     /// Returns the next binary message, or `None` if none has arrived.
     pub(super) fn receive(&self) -> Result<Option<Bytes>, Error> {
         let mut socket = lock(&self.socket);
+        if let Some(unread) = socket.unread.take() {
+            return unread.map(Some);
+        }
         loop {
             match unless_blocked(socket.stream.read())? {
                 Some(Message::Binary(message)) => return Ok(Some(message)),
@@ -126,6 +133,11 @@ impl Link {
                 None => return Ok(None),
             }
         }
+    }
+
+    /// Makes the next [`receive`](Self::receive) return this.
+    pub(super) fn put_back(&self, received: Result<Bytes, Error>) {
+        lock(&self.socket).unread = Some(received);
     }
 
     /// Tells the server that the connection ends, if the socket has room for that.

@@ -15,6 +15,8 @@
 //! | `client_session` | a session and its messages |
 //! | `shared` | what the callers and the thread share |
 //! | `link` | one open WebSocket |
+//! | `watcher` | how the reader of a link waits |
+//! | `loan` | how a caller that blocks reads the link, in place of the thread |
 //! | `encoding` | JSON or postcard |
 //! | `requests` | the same calls and queries over HTTP |
 
@@ -25,11 +27,13 @@ mod driver;
 mod encoding;
 mod handshake;
 mod link;
+mod loan;
 mod pending;
 mod requests;
 mod shared;
 mod table;
 mod wait_queues;
+mod watcher;
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -50,13 +54,11 @@ use crate::state::{ConnectionPhase, ConnectionState};
 pub(crate) use client_session::OnClose;
 use client_session::{Arrival, ClientSession};
 pub(crate) use encoding::Encoding;
-use link::Link;
 pub use pending::Pending;
 pub(crate) use pending::{block_on, block_until};
 pub(crate) use requests::{QueryOptions, call_request, query_request};
+use shared::State;
 use table::MAX_KEPT_BYTES;
-
-type State = shared::State<Link>;
 
 /// The connections of a client and its clones, by the name of their service and their encoding.
 #[derive(Debug, Default)]
@@ -74,9 +76,7 @@ impl Connections {
 impl Drop for Connections {
     fn drop(&mut self) {
         for connection in lock(&self.0).values() {
-            let mut state = connection.of_this_process().state();
-            state.is_dropped = true;
-            state.link.iter().for_each(|link| link.wake());
+            connection.of_this_process().update_and_send(|state| state.is_dropped = true);
         }
     }
 }
@@ -251,17 +251,24 @@ impl Connection {
         if let Some(refusal) = state.session.as_ref().and_then(ClientSession::refusal) {
             return Some(state.table.add_failed(refusal));
         }
-        let slot = state.table.try_add(body, query, waker)?;
+        let Some(slot) = state.table.try_add(body, query, waker) else {
+            state.loan.recall();
+            return None;
+        };
         if !std::mem::replace(&mut state.is_running, true) {
             drop(state);
             driver::spawn(self);
         } else if let Some(link) = state.link.as_ref().filter(|_| !state.is_woken).cloned() {
-            state.is_woken = !is_lone;
-            drop(state);
             // A lone request would gain nothing from a batch, so it skips the hand-over to the thread.
-            if !is_lone || !link.try_send(self) {
-                link.wake();
+            if is_lone {
+                drop(state);
+                if link.try_send(self) {
+                    return Some(slot);
+                }
+                state = self.state();
             }
+            state.is_woken = true;
+            link.wake(state);
         }
         Some(slot)
     }
@@ -327,14 +334,13 @@ impl Connection {
 
     /// Like [`update`](Self::update), for a caller's change about which the server must hear.
     fn update_and_send<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        self.update(|state| {
-            let result = change(state);
-            if let Some(link) = state.link.as_ref().filter(|_| !state.is_woken) {
-                state.is_woken = true;
-                link.wake();
-            }
-            result
-        })
+        let result = self.update(change);
+        let mut state = self.state();
+        if let Some(link) = state.link.clone().filter(|_| !state.is_woken) {
+            state.is_woken = true;
+            link.wake(state);
+        }
+        result
     }
 
     /// Changes the table, and then wakes the callers that this concerns, after the lock is released.

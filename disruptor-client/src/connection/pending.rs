@@ -3,15 +3,15 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker, ready};
+use std::sync::{Arc, MutexGuard};
+use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use disruptor_api::Reply;
 use serde::de::DeserializeOwned;
 
-use super::{Connection, Encoding, with_buffer};
+use super::{Connection, Encoding, State, with_buffer};
 use crate::error::Error;
 use crate::http::no_response;
 
@@ -32,6 +32,29 @@ impl<R> Pending<R> {
         Self { connection, slot: Some(slot), encoding, reply: PhantomData }
     }
 
+    /// Returns true if the outcome has arrived, so that [`wait`](Self::wait) won't block.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        let Some(slot) = self.slot.filter(|_| !self.connection.maker.is_ancestor()) else { return true };
+        let state = self.connection.state();
+        state.table.has_outcome(slot)
+            || self.connection.read_for(state, slot, Duration::ZERO).table.has_outcome(slot)
+    }
+
+    /// Begins a blocking wait, and returns the locked state unless the outcome has arrived.
+    #[inline]
+    fn begin_wait(&self, limit: Duration) -> Option<(MutexGuard<'_, State>, u32)> {
+        let slot = self.slot.filter(|_| !self.connection.maker.is_ancestor())?;
+        let mut state = self.connection.state();
+        if state.table.has_outcome(slot) {
+            return None;
+        }
+        let is_lone = !state.has_waiters();
+        state.loan.count_wait(is_lone);
+        let state = self.connection.read_for(state, slot, limit);
+        (!state.table.has_outcome(slot)).then_some((state, slot))
+    }
+
     /// Gives up the request, so that it isn't sent any more. Returns true if it has certainly had no effect.
     /// Otherwise the service applies the call at most once.
     pub fn cancel(self) -> bool {
@@ -42,12 +65,14 @@ impl<R> Pending<R> {
 impl<R: DeserializeOwned> Pending<R> {
     /// Blocks until the reply has arrived, or the client has given up retrying.
     pub fn wait(mut self) -> Result<Reply<R>, Error> {
-        self.connection.check_process()?;
-        if let Some(slot) = self.slot {
-            let mut state = self.connection.state();
-            if let Some(queue) = state.table.wait_queue(slot) {
-                drop(queue.0.wait_while(state, |state| !state.table.has_outcome(slot)));
-            }
+        if let Poll::Ready(outcome) = self.try_take(None) {
+            return outcome;
+        }
+        if let Some((mut state, slot)) = self.begin_wait(Duration::MAX)
+            && let Some(queue) = state.table.wait_queue(slot)
+        {
+            state.loan.recall();
+            drop(queue.0.wait_while(state, |state| !state.table.has_outcome(slot)));
         }
         block_on(|context| Pin::new(&mut self).poll(context))
     }
@@ -58,23 +83,28 @@ impl<R: DeserializeOwned> Pending<R> {
     /// Then returns [`Error::Unreachable`], whose `was_sent` says whether the call may have been applied.
     pub fn wait_within(mut self, limit: Duration) -> Result<Reply<R>, Error> {
         let deadline = Instant::now().checked_add(limit);
+        drop(self.begin_wait(limit));
         if let Some(outcome) = block_until(deadline, |context| Pin::new(&mut self).poll(context)) {
             return outcome;
         }
         let error = Error::unreachable(&self.connection.http.settings.url, no_response(limit));
         Err(if self.cancel() { error } else { error.after_sending() })
     }
-}
 
-impl<R: DeserializeOwned> Future for Pending<R> {
-    type Output = Result<Reply<R>, Error>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+    /// Returns the outcome if it has arrived. Otherwise its arrival will wake `waker`.
+    #[inline]
+    fn try_take(&mut self, waker: Option<&Waker>) -> Poll<Result<Reply<R>, Error>> {
         let slot = self.slot.expect("a future isn't polled after it has completed");
         self.connection.check_process()?;
         with_buffer(|payload| {
             let mut state = self.connection.state();
-            let sequence = ready!(state.table.poll_outcome(slot, payload, context.waker()));
+            let Some(sequence) = state.table.take_outcome(slot, payload) else {
+                if let Some(waker) = waker {
+                    state.table.await_outcome(slot, waker);
+                    state.loan.recall();
+                }
+                return Poll::Pending;
+            };
             drop(state);
             self.slot = None;
             Poll::Ready(Ok(Reply::new(
@@ -82,6 +112,14 @@ impl<R: DeserializeOwned> Future for Pending<R> {
                 self.encoding.read(&self.connection.http, payload)?,
             )))
         })
+    }
+}
+
+impl<R: DeserializeOwned> Future for Pending<R> {
+    type Output = Result<Reply<R>, Error>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        self.try_take(Some(context.waker()))
     }
 }
 

@@ -7,13 +7,14 @@ use disruptor_api::wire::{Frame, VERSION};
 
 use super::client_session::ClientSession;
 use super::encoding::Encoding;
+use super::link::Link;
+use super::loan::Loan;
 use super::table::Table;
 use crate::error::Error;
 use crate::key::random_id;
 use crate::state::ConnectionState;
 
-/// `L` is the link, which needs this state itself.
-pub(super) struct State<L> {
+pub(super) struct State {
     /// With a call's number, this identifies the call on every server.
     pub(super) client: u128,
     pub(super) table: Table,
@@ -21,7 +22,8 @@ pub(super) struct State<L> {
     pub(super) is_running: bool,
     pub(super) is_dropped: bool,
     /// Present from a welcome on.
-    pub(super) link: Option<Arc<L>>,
+    pub(super) link: Option<Arc<Link>>,
+    pub(super) loan: Loan,
     /// Whether the thread will look at the table again without being woken.
     pub(super) is_woken: bool,
     /// Whether a server has ever welcomed this client.
@@ -31,7 +33,7 @@ pub(super) struct State<L> {
     pub(super) reported: ConnectionState,
 }
 
-impl<L> State<L> {
+impl State {
     pub(super) fn new(encoding: Encoding, session: Option<ClientSession>) -> Self {
         Self {
             client: random_id(),
@@ -40,6 +42,7 @@ impl<L> State<L> {
             is_running: false,
             is_dropped: false,
             link: None,
+            loan: Loan::default(),
             is_woken: false,
             was_welcomed: false,
             server: 0,
@@ -51,11 +54,25 @@ impl<L> State<L> {
         self.session.as_mut().expect("the connection belongs to a session")
     }
 
+    /// A caller may still hold a link after the thread has moved on to another.
+    pub(super) fn has_link(&self, link: &Link) -> bool {
+        self.link.as_deref().is_some_and(|own| std::ptr::eq(own, link))
+    }
+
+    pub(super) fn end_link(&mut self) {
+        (self.link, self.loan) = (None, Loan::default());
+    }
+
+    /// Whether anybody relies on the thread to read the socket. A session's messages need that at all times.
+    pub(super) fn has_waiters(&self) -> bool {
+        self.table.has_waiters() || self.session.is_some()
+    }
+
     /// Fails all requests and the session, because there is no thread for them.
     pub(super) fn abandon(&mut self, error: &Error) {
         self.is_running = false;
         self.is_woken = false;
-        self.link = None;
+        self.end_link();
         self.table.give_up(error, Duration::ZERO);
         self.session.iter_mut().for_each(|session| session.finish(error.clone()));
     }

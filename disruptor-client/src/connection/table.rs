@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
-use disruptor_api::wire::{Frame, LastReply, MAX_QUERIES, MIN_MESSAGE_BYTES};
+use disruptor_api::wire::{Frame, Frames, LastReply, MAX_QUERIES, MIN_MESSAGE_BYTES, OK};
 use disruptor_api::{Code, Refusal, build};
 use smallvec::SmallVec;
 
@@ -23,6 +23,8 @@ const FIRST_CREDIT: usize = 4096;
 
 /// More than an acknowledgement and any frame need, without the frame's name and body.
 const OVERHEAD_BYTES: usize = 64;
+
+const MAX_FRAME_BYTES: usize = u32::MAX as usize;
 
 /// The timeout of a query that sets none, as over HTTP.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -81,6 +83,8 @@ pub(super) struct Table {
     encoding: Encoding,
     slots: Vec<Slot>,
     free: Vec<u32>,
+    /// The number of slots that are `Awaited`.
+    awaited: usize,
     calls: Calls,
     /// The first call that the current link hasn't sent.
     unsent: u64,
@@ -125,6 +129,15 @@ impl Table {
         self.calls.len() + self.queries.len() <= self.last_message_requests
     }
 
+    pub(super) fn has_waiters(&self) -> bool {
+        self.awaited > 0 || !self.blocked.is_empty()
+    }
+
+    /// Whether the current link hasn't sent the last call, or the last query.
+    pub(super) fn has_unsent(&self) -> bool {
+        self.unsent < self.next_number() || self.queries.last().is_some_and(|query| !query.is_sent)
+    }
+
     /// Returns the number of requests so far.
     pub(super) fn issued(&self) -> u64 {
         self.next_number() + self.next_query
@@ -149,6 +162,11 @@ impl Table {
         query: Option<&QueryOptions>,
         waker: Option<&Waker>,
     ) -> Option<u32> {
+        if body.len() > MAX_FRAME_BYTES - OVERHEAD_BYTES {
+            return Some(
+                self.add_failed(too_large(body.len(), self.terms.max_message_bytes - OVERHEAD_BYTES)),
+            );
+        }
         let is_full = match query {
             Some(_) => self.queries.len() >= MAX_QUERIES,
             None => self.calls.len() >= self.terms.credit,
@@ -171,7 +189,13 @@ impl Table {
                     retry_at: None,
                 });
             }
-            None => self.calls.push(body, slot),
+            None => {
+                let (number, input) = (self.calls.next_number(), body);
+                match self.encoding {
+                    Encoding::Json => self.calls.push(Frame::Call { number, input }, slot),
+                    Encoding::Binary => self.calls.push(Frame::BinaryCall { number, input }, slot),
+                }
+            }
         }
         Some(slot)
     }
@@ -207,6 +231,7 @@ impl Table {
         Poll::Pending
     }
 
+    #[inline]
     pub(super) fn has_outcome(&self, index: u32) -> bool {
         matches!(self.slots[index as usize].state, SlotState::Replied(_) | SlotState::Failed(_))
     }
@@ -222,39 +247,49 @@ impl Table {
         unsent_calls.chain(self.queries.iter().rev().map(|query| query.slot)).find(|slot| *slot == index)?;
         let queue = self.wait_queues.join();
         self.slots[index as usize].state = SlotState::Awaited(Arc::clone(&queue).into());
+        self.awaited += 1;
         Some(queue)
     }
 
-    /// Appends the reply to `payload`, frees the slot, and returns the reply's sequence.
+    /// If the outcome has arrived, appends the reply to `payload`, frees the slot, and returns the sequence.
     #[inline]
-    pub(super) fn poll_outcome(
+    pub(super) fn take_outcome(
         &mut self,
         index: u32,
         payload: &mut Vec<u8>,
-        waker: &Waker,
-    ) -> Poll<Result<i64, Box<Error>>> {
+    ) -> Option<Result<i64, Box<Error>>> {
         let slot = &mut self.slots[index as usize];
         let outcome = match std::mem::take(&mut slot.state) {
             SlotState::Replied(sequence) => Ok(sequence),
             SlotState::Failed(error) => Err(error),
             state => {
-                let kept = match state {
-                    SlotState::Awaited(old) if old.will_wake(waker) => old,
-                    _ => waker.clone(),
-                };
-                slot.state = SlotState::Awaited(kept);
-                return Poll::Pending;
+                slot.state = state;
+                return None;
             }
         };
         payload.extend_from_slice(&slot.bytes);
         self.release(index);
-        Poll::Ready(outcome)
+        Some(outcome)
+    }
+
+    /// Makes the outcome of an unanswered request wake `waker`.
+    pub(super) fn await_outcome(&mut self, index: u32, waker: &Waker) {
+        match &mut self.slots[index as usize].state {
+            SlotState::Awaited(old) => old.clone_from(waker),
+            state => {
+                *state = SlotState::Awaited(waker.clone());
+                self.awaited += 1;
+            }
+        }
     }
 
     /// Frees a slot as soon as its request is answered. Returns its waker.
     pub(super) fn forget(&mut self, index: u32) -> Option<Waker> {
         match std::mem::replace(&mut self.slots[index as usize].state, SlotState::Forgotten) {
-            SlotState::Awaited(waker) => return Some(waker),
+            SlotState::Awaited(waker) => {
+                self.awaited -= 1;
+                return Some(waker);
+            }
             SlotState::Replied(_) | SlotState::Failed(_) => self.release(index),
             SlotState::Unanswered | SlotState::Forgotten => {}
         }
@@ -339,26 +374,24 @@ impl Table {
         loop {
             self.unsent = self.unsent.max(self.calls.first());
             let number = self.unsent;
-            if number >= self.calls.first() + self.calls.len().min(self.terms.credit) as u64 {
+            let end = self.calls.first() + self.calls.len().min(self.terms.credit) as u64;
+            if number >= end {
                 break;
             }
-            if let Some(bytes) = self.calls.input(number).map(<[u8]>::len) {
-                if bytes > max_bytes {
-                    // A server with a higher limit may have taken the call before.
-                    self.fail(Id::Call(number), too_large(bytes, max_bytes));
-                } else if fits(message, bytes) {
+            match self.calls.input(number).map(<[u8]>::len) {
+                None => self.unsent += 1,
+                // A server with a higher limit may have taken the call before.
+                Some(bytes) if bytes > max_bytes => self.fail(Id::Call(number), too_large(bytes, max_bytes)),
+                Some(bytes) if fits(message, bytes) => {
                     self.write_acknowledgement(message);
-                    let input = self.calls.input(number).expect("it is still unanswered");
-                    *requests += 1;
-                    match self.encoding {
-                        Encoding::Json => Frame::Call { number, input }.encode(message),
-                        Encoding::Binary => Frame::BinaryCall { number, input }.encode(message),
-                    }
-                } else {
-                    return true;
+                    let room = (MIN_MESSAGE_BYTES - OVERHEAD_BYTES).saturating_sub(message.len());
+                    let (count, frames) = self.calls.run(number, (end - number) as usize, room);
+                    message.extend_from_slice(frames);
+                    *requests += count;
+                    self.unsent += count as u64;
                 }
+                Some(_) => return true,
             }
-            self.unsent += 1;
         }
         while let Some(query) = self.queries.iter_mut().find(|it| !it.is_sent && it.retry_at.is_none()) {
             let (QueryOptions { timeout, after, name }, body) =
@@ -381,10 +414,34 @@ impl Table {
         false
     }
 
+    /// Stores the successes with which a message begins, and returns the size of their frames.
+    pub(super) fn settle_replies(&mut self, message: &[u8]) -> usize {
+        let mut frames = Frames::new(message);
+        let bytes = loop {
+            let offset = frames.offset();
+            let (id, outcome) = match frames.next() {
+                Some(Ok(Frame::Reply(outcome))) => (Id::Call(outcome.number), outcome),
+                Some(Ok(Frame::Answer(outcome))) => (Id::Query(outcome.number), outcome),
+                _ => break offset,
+            };
+            if outcome.status != OK || !self.store(id, Ok((outcome.sequence, outcome.payload))) {
+                break offset;
+            }
+        };
+        self.calls.drop_answered();
+        bytes
+    }
+
     /// Stores a request's outcome: the sequence and the payload of its reply, or an error. Returns false if no
     /// such request is unanswered.
-    #[inline]
     pub(super) fn settle(&mut self, id: Id, outcome: Result<(i64, &[u8]), Error>) -> bool {
+        let is_stored = self.store(id, outcome.map_err(Box::new));
+        self.calls.drop_answered();
+        is_stored
+    }
+
+    #[inline(always)]
+    fn store(&mut self, id: Id, outcome: Result<(i64, &[u8]), Box<Error>>) -> bool {
         if let (Id::Call(number), Ok((sequence, _))) = (id, &outcome) {
             self.see(*sequence);
             if self.last_reply.is_none_or(|last| last.number < number) {
@@ -405,13 +462,16 @@ impl Table {
                 slot.bytes.extend_from_slice(payload);
                 SlotState::Replied(sequence)
             }
-            Err(error) => SlotState::Failed(Box::new(error)),
+            Err(error) => SlotState::Failed(error),
         };
         match std::mem::replace(&mut slot.state, state) {
             SlotState::Forgotten => self.release(index),
-            // The threads of a wait queue share their waker.
-            SlotState::Awaited(new) if !self.woken.last().is_some_and(|it| it.will_wake(&new)) => {
-                self.woken.push(new);
+            SlotState::Awaited(new) => {
+                self.awaited -= 1;
+                // The threads of a wait queue share their waker.
+                if !self.woken.last().is_some_and(|it| it.will_wake(&new)) {
+                    self.woken.push(new);
+                }
             }
             _ => {}
         }
@@ -424,10 +484,10 @@ impl Table {
         self.settle(id, Err(error));
     }
 
-    #[inline]
+    #[inline(always)]
     fn remove(&mut self, id: Id) -> Option<u32> {
         match id {
-            Id::Call(number) => self.calls.remove(number),
+            Id::Call(number) => self.calls.take(number),
             Id::Query(number) => {
                 let position = self.queries.iter().position(|query| query.number == number)?;
                 Some(self.queries.remove(position).slot)

@@ -257,6 +257,110 @@ fn threads_and_tasks_share_one_connection_which_ends_with_the_client() {
     });
 }
 
+/// A thread that has blocked several times in a row reads the socket itself, and nobody reads in between.
+#[test]
+fn every_way_to_wait_works_after_a_run_of_blocking_calls() {
+    within("the calls are answered", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let address = format!("127.0.0.1:{}", free_port());
+        let restart = || builder(scratch.path(), &address).start().expect("started");
+        let mut server = restart();
+        let counter = counter(server.address());
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let send = || counter.send::<i64>(&1).expect("JSON");
+        let wait = |call: Pending<i64>| call.wait().expect("a reply").reply;
+        let mut total = 0;
+        for way in 0..9 {
+            for _ in 0..12 {
+                total += 1;
+                assert_eq!(wait(send()), total);
+            }
+            let (calls, last) = match way {
+                0 => (1, runtime.block_on(send()).expect("a reply").reply),
+                1 => (1, send().wait_within(LONG).expect("a reply").reply),
+                2 => {
+                    let call = send();
+                    until("the reply", || call.is_ready());
+                    (1, wait(call))
+                }
+                3 => {
+                    let calls = [send(), send(), send()];
+                    until("calls that nobody awaits", || {
+                        counter.query::<i64>(&()).expect("answered").reply == total + 3
+                    });
+                    (3, calls.map(wait)[2])
+                }
+                // These are more calls than the credit allows at once.
+                4 => (5_000, Vec::from_iter((0..5_000).map(|_| send())).pop().map_or(0, wait)),
+                5 => thread::scope(|scope| {
+                    let threads = [(); 3].map(|()| scope.spawn(|| [(); 10].map(|()| wait(send()))[9]));
+                    (30, threads.map(|thread| thread.join().expect("no panic")).into_iter().fold(0, i64::max))
+                }),
+                6 => {
+                    let (refused, next) = (counter.send::<i64>("no number").expect("JSON"), send());
+                    assert_eq!(refused.wait().expect_err("it is refused").status(), Some(422));
+                    (1, wait(next))
+                }
+                7 => {
+                    let text = "a".repeat(500_000);
+                    let echo = counter.request().named("echo").send_query::<String>(&text).expect("JSON");
+                    assert!(echo.wait().expect("an answer").reply == text);
+                    (1, wait(send()))
+                }
+                _ => {
+                    drop(server);
+                    server = restart();
+                    (1, wait(send()))
+                }
+            };
+            total += calls;
+            assert_eq!(last, total, "way {way}");
+        }
+    });
+}
+
+/// Its JSON panics at 13.
+#[derive(Clone, Debug, Default, Deserialize)]
+struct Fragile(i64);
+
+impl Serialize for Fragile {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        assert!(self.0 != 13 || !serializer.is_human_readable(), "this panic is expected");
+        serializer.serialize_newtype_struct("Fragile", &self.0)
+    }
+}
+
+disruptor_service::stored_as_binary!(Fragile);
+
+disruptor! {
+    struct Unlucky;
+    input: amount: i64;
+    reply: total: Fragile;
+    count(&amount) -> total { state: Total } = |total, amount| {
+        total.0 += amount;
+        Fragile(total.0)
+    };
+    < journal -> count >
+}
+
+#[test]
+fn a_reply_whose_json_panics_fails_its_call_and_not_the_service() {
+    within("the calls end", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let unlucky = Served::new(Unlucky { count: Total(0) }.service());
+        let server =
+            builder(scratch.path(), "127.0.0.1:0").service("unlucky", unlucky).start().expect("started");
+        let client = || Client::builder(server.address().to_string());
+        let patient = client().retry_for(LONG).build().expect("a URL").service("unlucky");
+        assert_eq!(patient.call::<i64>(&11).expect("a reply").reply, 11);
+        let hasty = client().retry_for(Duration::ZERO).build().expect("a URL").service("unlucky");
+        let add = |service: &Service| service.send::<i64>(&1).expect("JSON").wait().map(|it| it.reply);
+        assert_eq!(add(&hasty).expect("a reply"), 12);
+        assert!(!add(&hasty).expect_err("the connection ends").is_without_effect());
+        assert_eq!(add(&patient).expect("a reply"), 14);
+    });
+}
+
 #[test]
 fn calls_are_applied_once_although_connections_are_cut_at_random_bytes() {
     within("the calls are answered", || {

@@ -310,7 +310,7 @@ pub(crate) struct Appender<'a> {
 
 impl Appender<'_> {
     /// Adds an event. Call this before the event is written, because even a failed write may store it.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn add(&mut self, sequence: Sequence, event: &[u8]) {
         if self.index.is_on() && self.unsaved.add(sequence, event) && self.unsaved.ids == 1 {
             // After a failure, the next save tries again.

@@ -21,9 +21,13 @@ pub(super) struct Unsaved {
 
 impl Unsaved {
     /// Adds the next event, and returns whether it has an id.
-    #[inline]
+    #[inline(always)]
     pub(super) fn add(&mut self, sequence: Sequence, event: &[u8]) -> bool {
         self.bytes += event.len();
+        Event::is_timer_or_has_id(event) && self.add_id(sequence, event)
+    }
+
+    fn add_id(&mut self, sequence: Sequence, event: &[u8]) -> bool {
         let Some(key) = Event::request_of(event) else { return false };
         let record = Record { hash: hash(key.as_bytes()), sequence };
         // A large request needs only one record, because a lookup reads on in the journal.

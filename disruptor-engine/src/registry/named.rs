@@ -63,6 +63,10 @@ pub(crate) struct Named {
     pub(crate) is_reading: AtomicBool,
     pub(super) position_file: Mutex<PositionFile>,
     pub(crate) exceptions: Mutex<Exceptions>,
+    /// No exception has this sequence or a higher one. Each event is looked up in every upstream consumer, and
+    /// this saves their locks. Relaxed: it rises before the position passes the event, and readers of the
+    /// position acquire that.
+    exceptions_end: AtomicI64,
     pub(crate) direct_upstream: Vec<Arc<Named>>,
     /// All direct and indirect upstream consumers, in depth-first order. Each consumer is listed only once. A
     /// list with one entry per path would double in size with each pair of parallel stages.
@@ -114,6 +118,7 @@ impl Named {
             slots: Mutex::new(slots),
             is_reading: AtomicBool::new(false),
             position_file: Mutex::new(position_file),
+            exceptions_end: exceptions.end_sequence().into(),
             exceptions: Mutex::new(exceptions),
             direct_upstream,
             upstream,
@@ -171,7 +176,19 @@ impl Named {
 
     /// Records that the consumer rejected or dead-lettered an event.
     pub(crate) fn add_exception(&self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
-        self.fence.guard(|| lock(&self.exceptions).add(sequence, outcome))
+        self.extend_exceptions(|exceptions| exceptions.add(sequence, outcome))
+    }
+
+    fn extend_exceptions<T>(
+        &self,
+        add: impl FnOnce(&mut Exceptions) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        self.fence.guard(|| {
+            let mut exceptions = lock(&self.exceptions);
+            let result = add(&mut exceptions);
+            self.exceptions_end.store(exceptions.end_sequence(), Ordering::Relaxed);
+            result
+        })
     }
 
     /// Encodes the consumer's exceptions (its rejected and dead-lettered events) in `from..limit` as records
@@ -207,7 +224,7 @@ impl Named {
         position: Sequence,
         records: &[u8],
     ) -> Result<(), Error> {
-        let leader_counts = self.fence.guard(|| lock(&self.exceptions).replace(from, records))?;
+        let leader_counts = self.extend_exceptions(|exceptions| exceptions.replace(from, records))?;
         match leader_counts {
             Some(counts) => self.advance(position, counts),
             None => self.move_to(position),
@@ -475,8 +492,10 @@ impl Named {
     }
 
     /// Whether this consumer rejected or dead-lettered the event.
+    #[inline]
     pub(crate) fn has_exception(&self, sequence: Sequence) -> bool {
-        lock(&self.exceptions).get(sequence).is_some()
+        sequence < self.exceptions_end.load(Ordering::Relaxed)
+            && lock(&self.exceptions).get(sequence).is_some()
     }
 
     /// Rolls the consumer back after a truncation that has left only the `remaining` events. For a group, the

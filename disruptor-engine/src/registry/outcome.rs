@@ -144,6 +144,11 @@ impl Exceptions {
         self.by_sequence.get(&sequence)
     }
 
+    /// Returns the sequence after the last exception, or 0.
+    pub(super) fn end_sequence(&self) -> Sequence {
+        self.by_sequence.last_key_value().map_or(0, |(sequence, _)| sequence.saturating_add(1))
+    }
+
     /// Appends an exception to the file, without a sync, and to `by_sequence`.
     pub(super) fn add(&mut self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         if self.file.is_in_doubt() {

@@ -178,7 +178,7 @@ impl Batch {
 
     /// Adds an event. `encode` appends the event to the batch's bytes, and returns their new length. After an
     /// error, the batch must be [truncated](Self::truncate).
-    #[inline]
+    #[inline(always)]
     pub(super) fn push_with<E>(
         &mut self,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<usize, E>,

@@ -364,6 +364,13 @@ impl Stream {
         self.core.first_sequence()
     }
 
+    /// Returns a sequence from which all events are retained. Earlier ones may be too, but this reads no file.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retained_from(&self) -> Sequence {
+        self.core.tail().retained_from().max(self.core.first_visible())
+    }
+
     /// Returns why the stream is temporarily rejecting events. Returns `None` if the stream is working
     /// normally or is closed.
     #[must_use]

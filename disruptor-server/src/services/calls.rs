@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::wire::{Frame, Outcome};
 use disruptor_engine::{PublishError, Sequence};
 use disruptor_service::__private::codec::EncodeBuffer;
-use disruptor_service::__private::{Connection, Fate, RepeatedInput};
+use disruptor_service::__private::{Connection, Fate, RepeatedInput, SendReplies};
 use disruptor_service::{Answer, CallError, Declaration, Ending, Session};
 
 use super::formats::{Formats, Syntax};
@@ -87,6 +87,8 @@ pub(crate) trait Calls: Send {
         outgoing: &mut Vec<u8>,
         max_bytes: usize,
     ) -> (usize, Option<(u64, RequestError)>);
+    /// See [`Connection::let_service_send`].
+    fn let_service_send(&self, send: SendReplies);
     /// Whether `write_replies` has anything to write: an outcome or a private message.
     fn has_outcomes(&self) -> bool;
     /// Returns the size of the buffers, and an estimate for the replies that wait in them.
@@ -383,6 +385,13 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             self.average_reply_bytes = average;
         }
         (replies, None)
+    }
+
+    fn let_service_send(&self, send: SendReplies) {
+        // The user's own conversion may wait for the service.
+        if self.formats.syntax != Syntax::Custom {
+            self.connection.let_service_send(send);
+        }
     }
 
     fn has_outcomes(&self) -> bool {

@@ -36,6 +36,30 @@ impl Place {
     }
 }
 
+/// The events of one word that have passed several filters.
+#[derive(Debug, Default)]
+pub(super) struct PassedAll {
+    group: Option<(usize, u64)>,
+    bits: u64,
+}
+
+impl PassedAll {
+    /// Whether the event is known to have passed all filters. It looks at them once for each word, so that a
+    /// long chain costs little more than a short one. A stage without verdicts is `None`.
+    #[inline]
+    pub(super) fn has<'a>(
+        &mut self,
+        sequence: Sequence,
+        filters: impl Iterator<Item = Option<&'a Verdicts>>,
+    ) -> bool {
+        let Some(place) = Place::of(sequence) else { return false };
+        if self.group.replace((place.word, place.tag)) != self.group {
+            self.bits = filters.fold(u64::MAX, |bits, it| bits & it.map_or(0, |it| it.bits(&place)));
+        }
+        (self.bits >> place.shift) & PASSED != 0
+    }
+}
+
 // Relaxed: a word says all about its events, and guards no other data. Racing writers can only lose verdicts.
 impl Verdicts {
     #[inline]
@@ -49,9 +73,16 @@ impl Verdicts {
     /// Returns whether the event has passed, if that is known.
     #[inline]
     pub(crate) fn get(&self, sequence: Sequence) -> Option<bool> {
-        let Place { word, tag, shift } = Place::of(sequence)?;
-        let word = self.0.get()?[word].load(Ordering::Relaxed);
-        (word >> 32 == tag && (word >> shift) & KNOWN != 0).then_some((word >> shift) & PASSED != 0)
+        let place = Place::of(sequence)?;
+        let bits = self.bits(&place) >> place.shift;
+        (bits & KNOWN != 0).then_some(bits & PASSED != 0)
+    }
+
+    /// Returns the word of this place, or 0 if other events have it.
+    #[inline]
+    fn bits(&self, place: &Place) -> u64 {
+        let word = self.0.get().map_or(0, |words| words[place.word].load(Ordering::Relaxed));
+        if word >> 32 == place.tag { word } else { 0 }
     }
 }
 
@@ -75,5 +106,19 @@ mod tests {
             [lap, lap + 16, lap + 17, 1 << 50].map(|it| verdicts.get(it)),
             [None, None, Some(true), None]
         );
+    }
+
+    #[test]
+    fn an_event_has_passed_a_chain_only_if_each_filter_says_so() {
+        let lap = (WORDS * EVENTS_PER_WORD) as Sequence;
+        let filters = [2, 3].map(|divisor| {
+            let verdicts = Verdicts::default();
+            (0..40).for_each(|sequence| verdicts.record(sequence, sequence % divisor == 0));
+            verdicts
+        });
+        let mut passed = PassedAll::default();
+        let events = (0..50).chain([0, lap, 6]).filter(|it| passed.has(*it, filters.iter().map(Some)));
+        assert_eq!(Vec::from_iter(events), [0, 6, 12, 18, 24, 30, 36, 0, 6]);
+        assert!(!PassedAll::default().has(0, [Some(&filters[0]), None].into_iter()));
     }
 }

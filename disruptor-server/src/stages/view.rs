@@ -16,7 +16,7 @@ use disruptor_engine::memory::{Account, Reservation, Use};
 use disruptor_engine::{Consumer, Event};
 use disruptor_filter::{Allowance, CompileError, ErrorKind, Metadata, Program, StopCheck};
 
-use super::verdicts::Verdicts;
+use super::verdicts::{PassedAll, Verdicts};
 
 /// The memory that a filter may use without a reservation. Ordinary events need much less, so they never take
 /// the budget's lock.
@@ -138,6 +138,7 @@ impl Drop for StopOnDrop {
 pub(crate) struct View {
     stages: Vec<PureStage>,
     has_maps: bool,
+    passed_all: PassedAll,
     /// The data of the last event, if a map has changed it.
     mapped_data: String,
     /// The output buffer for a map whose input is `mapped_data`.
@@ -169,6 +170,7 @@ impl View {
         Self {
             has_maps: stages.iter().any(|stage| stage.is_map),
             stages,
+            passed_all: PassedAll::default(),
             mapped_data: String::new(),
             output_buffer: String::new(),
             allowance: Allowance::new(0),
@@ -219,7 +221,8 @@ impl View {
     /// [`mapped`](Self::mapped) returns the event as downstream stages see it.
     #[inline]
     pub(crate) fn pass(&mut self, event: &Event<'_>) -> Passage {
-        if self.stages.is_empty() {
+        let verdicts = self.stages.iter().map(|stage| stage.verdicts.as_deref());
+        if self.stages.is_empty() || self.passed_all.has(event.sequence, verdicts) {
             return Passage::Passed;
         }
         loop {

@@ -251,11 +251,12 @@ impl<R> Callers<R> {
     /// the sequence `first` on. Some of these calls may have no caller.
     pub(crate) fn answer(&mut self, first: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
         let mut replies_start = first;
+        let mut last_mailbox = None::<Arc<Mailbox<R>>>;
         while let Some(caller) = self.new_calls.front_mut() {
             let replies_end = replies_start + replies.len() as Sequence;
             if caller.awaited.start >= replies_end {
                 // The remaining replies are for calls without a caller.
-                return;
+                break;
             }
             if caller.awaited.start < replies_start {
                 // `replies` begin after the reply that this caller needs next. A caller gets its replies only
@@ -264,13 +265,23 @@ impl<R> Callers<R> {
                 continue;
             }
             caller.take_replies(replies_start, replies);
+            if let Target::Connection { mailbox, .. } = &caller.target
+                && last_mailbox.as_ref().is_none_or(|last| !Arc::ptr_eq(last, mailbox))
+                && let Some(earlier) = last_mailbox.replace(Arc::clone(mailbox))
+            {
+                earlier.wake();
+            }
             if caller.awaits_replies() {
                 // The replies have run out.
-                return;
+                break;
             }
             // This caller is done. The remaining replies begin right after the ones that it took.
             replies_start = caller.awaited.start;
             self.remove_oldest_and_fail_unanswered();
+        }
+        // This thread serves only one socket, so that many connections still spread over the server's threads.
+        if let Some(last) = last_mailbox {
+            last.send_or_wake();
         }
     }
 

@@ -23,7 +23,7 @@ use crate::base::identity::Caller;
 use crate::base::session::Session;
 use crate::base::sync::{lock, nanos};
 use crate::calls::callers::Connect;
-use crate::calls::clients::{LastReply, Mailbox, Resumed};
+use crate::calls::clients::{LastReply, Mailbox, Resumed, SendReplies};
 use crate::calls::gate::{NumberedCalls, Opening};
 use crate::calls::pending::{Answer, Outcome, promise};
 use crate::calls::retry::{Comparison, Repeat, RepeatedInput};
@@ -312,6 +312,11 @@ impl<D: Declaration> Connection<D> {
         if let Some(attachment) = &self.attachment {
             attachment.acknowledge(below);
         }
+    }
+
+    /// Lets the service's thread call `send` after a batch, instead of waking the task that polls the replies.
+    pub fn let_service_send(&self, send: SendReplies) {
+        assert!(self.registration.mailbox.send.set(send).is_ok(), "a connection has one socket");
     }
 
     /// Closes the session soon, which ends the connection.

@@ -2,9 +2,7 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::mpsc::channel;
-use std::task::{Context, Poll, Waker};
 
 use disruptor_client::{Client, Pending, Service};
 use serde::Serialize;
@@ -80,11 +78,8 @@ fn receive<R: DeserializeOwned>(
 ) -> Outcome<usize> {
     let oldest = in_flight.pop_front().ok_or("no call is in flight")?;
     let mut answered = booked(is_booked(oldest.wait()?.reply))?;
-    while let Some(next) = in_flight.front_mut()
-        && let Poll::Ready(reply) = Pin::new(next).poll(&mut Context::from_waker(Waker::noop()))
-    {
-        in_flight.pop_front();
-        answered += booked(is_booked(reply?.reply))?;
+    while in_flight.front().is_some_and(Pending::is_ready) {
+        answered += booked(is_booked(in_flight.pop_front().expect("it is ready").wait()?.reply))?;
     }
     Ok(answered)
 }

@@ -66,15 +66,18 @@ impl StreamCore {
 #[inline]
 fn encode_without_time<'a, 'b>(
     batch: &'b mut Batch,
-    mut messages: impl Iterator<Item = Message<'a>>,
+    messages: impl Iterator<Item = Message<'a>>,
     max_bytes: usize,
 ) -> Result<Encoded<'b>, PublishError> {
     let begin = batch.size();
     let earlier_events = batch.ends().len();
-    messages.try_for_each(|message| {
+    for message in messages {
         debug_assert!(message.id.is_none() && message.time.is_none());
         let placeholder_time = 0;
-        batch.push_with(|stored| append(&message, placeholder_time, max_bytes, stored))
-    })?;
+        batch.push_with(
+            #[inline(always)]
+            |stored| append(&message, placeholder_time, max_bytes, stored),
+        )?;
+    }
     Ok(Encoded { stored: batch.bytes(), begin, ends: &batch.ends()[earlier_events..] })
 }

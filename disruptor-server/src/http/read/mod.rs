@@ -318,9 +318,8 @@ impl<'a> ReadPlan<'a> {
     fn may_change_without_new_event(&self) -> bool {
         // With `after`, the response grows as that stage processes more of the existing events.
         let depends_on_stage = self.query.after.is_some();
-        let has_removed_events = self.beginning.oldest > 0;
         // A request that names no exact first event gets what retention has left, which can shrink.
-        let depends_on_retention = has_removed_events && !self.beginning.must_be_exact;
+        let depends_on_retention = self.beginning.has_removed_events && !self.beginning.must_be_exact;
         depends_on_stage || depends_on_retention
     }
 }

@@ -28,8 +28,7 @@ pub(super) struct Beginning {
     pub(super) must_be_exact: bool,
     /// The event after which the reader resumes.
     pub(super) resumes_after: Option<LastEvent>,
-    /// The sequence of the oldest retained event.
-    pub(super) oldest: Sequence,
+    pub(super) has_removed_events: bool,
 }
 
 impl Beginning {
@@ -48,20 +47,28 @@ impl Beginning {
         if let Some(last) = resumes_after {
             last.verify(app, name, hosted, caller, headers).await?;
         }
-        let oldest = hosted.pipeline.stream().first_sequence()?;
         let wanted = match (resumes_after, start) {
             // A reader that resumes continues after its last event, whatever the parameters select.
             (Some(last), _) => last.sequence.saturating_add(1),
             (None, Start::At(sequence)) => sequence,
             // `Start::Live` doesn't occur: `start_from_parameters` turns `from=live` into `Start::At`.
-            (None, Start::First | Start::Live) => oldest,
+            (None, Start::First | Start::Live) => 0,
         };
+        let stream = hosted.pipeline.stream();
+        // Listing the files takes longer than a short read.
+        let retained_from = stream.retained_from();
+        let oldest = if wanted >= retained_from { retained_from } else { stream.first_sequence()? };
         let must_be_exact = resumes_after.is_some() || has_exact_from(query);
         if must_be_exact && wanted < oldest {
             return Err(gone(app, hosted, wanted, oldest));
         }
         // A reader that needs no exact first event takes what retention has left.
-        Ok(Self { sequence: wanted.max(oldest), must_be_exact, resumes_after, oldest })
+        Ok(Self {
+            sequence: wanted.max(oldest),
+            must_be_exact,
+            resumes_after,
+            has_removed_events: oldest > 0,
+        })
     }
 
     /// Returns the id of the event just before the first one to read. A reader that receives no event resumes

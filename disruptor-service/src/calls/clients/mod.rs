@@ -13,5 +13,6 @@ mod mailbox;
 mod table;
 
 pub(crate) use mailbox::Mailbox;
+pub use mailbox::SendReplies;
 pub use table::LastReply;
 pub(crate) use table::{Clients, Resumed};

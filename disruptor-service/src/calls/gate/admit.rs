@@ -287,10 +287,13 @@ impl<R> Gate<R> {
         inner.check_may_publish(inputs.len(), Some(arrived), self.processed())?;
         // The first call's `causation` holds the client's id and the call's `number`. The other calls just
         // have the marker `SAME_CLIENT` in their `version`: their client is that of the previous entry.
-        let calls = inputs.enumerate().map(|(index, input)| match index {
-            0 => message(input, caller).causation(causation),
-            _ => Message::new(input).version(SAME_CLIENT),
-        });
+        let calls = inputs.enumerate().map(
+            #[inline(always)]
+            |(index, input)| match index {
+                0 => message(input, caller).causation(causation),
+                _ => Message::new(input).version(SAME_CLIENT),
+            },
+        );
         let first = inner.publish_after(Some(previous), calls)?;
         previous.clone_from(inner.last_call_receipt.as_ref().expect("it was published"));
         inner.callers.push(first, previous, Target::Connection { mailbox: Arc::clone(mailbox), number });

@@ -5,11 +5,12 @@
 //! is a *frame*, and a WebSocket *message* holds one or more frames. A *silence* is the longest time for
 //! which the client or the server may send nothing. Timeouts are checked at each *tick* of a timer.
 
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, MAX_QUERIES, OK, Outcome};
-use disruptor_service::__private::Fate;
+use disruptor_service::__private::{Fate, SendReplies};
 use disruptor_service::{CallError, CloseReason, Ending};
 use futures_util::FutureExt;
 
@@ -43,9 +44,9 @@ struct DeferredBatch {
     changed: Changed,
 }
 
-pub(super) struct Exchange<'a> {
-    peer: &'a Peer,
-    socket: &'a mut Socket,
+pub(super) struct Exchange {
+    peer: Arc<Peer>,
+    socket: Socket,
     inbox: Inbox,
     /// The calls in flight. If the token may only query, this is the error with which each call is refused.
     calls: Result<Box<dyn Calls>, ApiError>,
@@ -56,7 +57,7 @@ pub(super) struct Exchange<'a> {
     deferred_batch: Option<DeferredBatch>,
     /// True once the service has ended the connection, so that it delivers no more outcomes of calls.
     is_ended_by_service: bool,
-    queries: Queries<'a>,
+    queries: Queries,
     /// A refused call that waits for room in the message.
     refused_call: Option<(u64, ApiError)>,
     /// Once this is set, no more frames are read, and the connection ends when all requests are answered.
@@ -81,10 +82,10 @@ pub(super) struct Exchange<'a> {
     has_read_all: bool,
 }
 
-impl<'a> Exchange<'a> {
+impl Exchange {
     pub(super) fn new(
-        peer: &'a Peer,
-        socket: &'a mut Socket,
+        peer: &Arc<Peer>,
+        socket: Socket,
         inbox: Inbox,
         calls: Result<Box<dyn Calls>, ApiError>,
         credit: usize,
@@ -93,7 +94,7 @@ impl<'a> Exchange<'a> {
         let read_timeout = peer.app.settings().limits.read_timeout.0;
         let shortest_timeout = silence.for_heartbeats().min(read_timeout);
         Self {
-            peer,
+            peer: Arc::clone(peer),
             socket,
             inbox,
             calls,
@@ -126,6 +127,34 @@ impl<'a> Exchange<'a> {
             Ok(()) => self.pending_end.take().map_or(Poll::Pending, Poll::Ready),
             Err(end) => Poll::Ready(end),
         }
+    }
+
+    pub(super) fn let_service_send(&self, send: SendReplies) {
+        if let Ok(calls) = &self.calls {
+            calls.let_service_send(send);
+        }
+    }
+
+    /// Sends one message of new replies, outside the task whose waker is in `context`. Returns false if that
+    /// task has to run, because it was waiting for more than these replies, or something is left.
+    pub(super) fn send_replies(&mut self, context: &mut Context<'_>) -> bool {
+        let Ok(calls) = &mut self.calls else { return false };
+        let is_at_rest = self.has_read_all
+            && self.pending_end.is_none()
+            && self.deferred_batch.is_none()
+            && !self.socket.has_unsent_bytes();
+        // The task gets the same error again.
+        if !is_at_rest || calls.poll_outcomes(self.inbox.acknowledged, context).is_err() {
+            return false;
+        }
+        self.write_replies();
+        let is_sent = matches!(self.socket.poll_send(context), Poll::Ready(Ok(())));
+        self.charge_buffers();
+        is_sent && self.calls.as_ref().is_ok_and(|calls| !calls.has_outcomes())
+    }
+
+    pub(super) fn into_socket(self) -> Socket {
+        self.socket
     }
 
     /// If the client's session has closed, appends a frame that says why. Call this when the connection ends.
@@ -178,14 +207,18 @@ impl<'a> Exchange<'a> {
                 break;
             }
         }
-        // Count this connection's buffers against the memory budget.
-        let bytes_held_by_calls = self.calls.as_ref().map_or(0, |calls| calls.held_bytes());
-        self.socket.charge_buffers(bytes_held_by_calls);
+        self.charge_buffers();
         while let Some(tick) = self.ticks.poll(context) {
             self.check_progress(tick)?;
             self.send_heartbeat(tick, context)?;
         }
         Ok(())
+    }
+
+    /// Counts this connection's buffers against the memory budget.
+    fn charge_buffers(&mut self) {
+        let bytes_held_by_calls = self.calls.as_ref().map_or(0, |calls| calls.held_bytes());
+        self.socket.charge_buffers(bytes_held_by_calls);
     }
 
     /// Begins to end the connection: no more frames are read, but the requests in flight are still answered.
@@ -244,7 +277,7 @@ impl<'a> Exchange<'a> {
         // `window` is the number of calls that may be unanswered. It shrinks while replies are large.
         let max_unanswered = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
         while self.may_read(max_unanswered) {
-            if self.inbox.poll_frame(self.peer, self.socket, context)?.is_pending() {
+            if self.inbox.poll_frame(&self.peer, &mut self.socket, context)?.is_pending() {
                 // No frame is ready. The server has read everything, unless the rate limit holds back frames.
                 self.has_read_all = !self.inbox.is_throttled();
                 break;
@@ -268,7 +301,7 @@ impl<'a> Exchange<'a> {
             frame @ (Frame::Call { number, input } | Frame::BinaryCall { number, input }) => {
                 let is_binary = matches!(frame, Frame::BinaryCall { .. });
                 let encoding = if is_binary { Encoding::Binary } else { Encoding::Json };
-                match check_and_stage(self.peer, &mut self.calls, number, encoding, input) {
+                match check_and_stage(&self.peer, &mut self.calls, number, encoding, input) {
                     Ok(()) => self.unanswered_calls += 1,
                     Err(failure) => self.refused_call = Some((number, failure)),
                 }
@@ -512,7 +545,7 @@ impl<'a> Exchange<'a> {
         }
         // A leader that is cut off may be replaced without noticing. So end the connection unless a Raft
         // majority confirms in time that this server still leads.
-        leadership::confirm(self.peer, self.silence.for_leadership())?;
+        leadership::confirm(&self.peer, self.silence.for_leadership())?;
         self.check_client_reads(tick, client_timeout)?;
         self.check_service_replies(tick)?;
         self.check_client_sends(tick, client_timeout)

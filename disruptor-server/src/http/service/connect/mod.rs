@@ -8,6 +8,7 @@
 //! | `socket` | messages within the memory budget, and the closing handshake |
 //! | `inbox` | the order and the rate of a client's frames |
 //! | `exchange` | calls and queries from the inbox to the service, and their outcomes to the socket |
+//! | `sharing` | lets the service's thread send replies |
 //! | `queries` | runs similar queries together |
 //! | `leadership` | whether this server may still keep a connection with heartbeats |
 //! | `silence` | how soon each side needs a sign of life |
@@ -18,6 +19,7 @@ mod inbox;
 mod leadership;
 mod patience;
 mod queries;
+mod sharing;
 mod silence;
 mod socket;
 
@@ -53,6 +55,7 @@ use crate::http::{Shared, upgrade};
 use crate::services::{Calls, RequestError, ServiceHost, SessionState};
 use exchange::Exchange;
 use inbox::Inbox;
+use sharing::SharedExchange;
 use silence::Silence;
 use socket::{End, Socket};
 
@@ -173,14 +176,14 @@ pub(in crate::http) async fn connect(
     let identity = access.caller();
     let max_request_bytes = max_request_bytes(&app, &pipeline, caller);
     let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
-    let peer = Peer { app, service, caller, identity, account, max_body_bytes };
+    let peer = Arc::new(Peer { app, service, caller, identity, account, max_body_bytes });
     tokio::spawn(async move {
         // Keep the connection counted, and its memory reserved, until this task ends.
         let _held = (connection, memory);
         // The upgrade fails if the client has disconnected.
         let Ok(stream) = on_upgrade.await else { return };
-        let mut socket = Socket::new(stream, &peer).await;
-        let end = serve(&peer, &mut socket, may_call).await;
+        let socket = Socket::new(stream, &peer).await;
+        let (socket, end) = serve(&peer, socket, may_call).await;
         if let End::Failed(failure) = &end {
             peer.app.counters.count_answers(failure.status(), 1);
         }
@@ -198,31 +201,33 @@ fn max_request_bytes(app: &Shared, pipeline: &str, caller: Caller) -> usize {
 }
 
 /// Waits for the client's hello, sends the welcome, and exchanges frames until the connection ends. Returns
-/// why the connection has ended. `may_call` is an error if the client may only query.
-async fn serve(peer: &Peer, socket: &mut Socket, may_call: Result<(), ApiError>) -> End {
+/// the socket, and why the connection has ended. `may_call` is an error if the client may only query.
+async fn serve(peer: &Arc<Peer>, mut socket: Socket, may_call: Result<(), ApiError>) -> (Socket, End) {
     let mut inbox = Inbox::new(peer);
     let mut stops = peer.app.stops();
     let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|is_stopping| *is_stopping).await) });
-    let calls = tokio::select! {
+    let accepted = tokio::select! {
         biased;
-        () = &mut stopped => return End::stopping(),
-        accepted = accept_hello(peer, socket, &mut inbox, may_call) => match accepted {
-            Ok(calls) => calls,
-            Err(end) => return end,
-        },
+        () = &mut stopped => Err(End::stopping()),
+        accepted = accept_hello(peer, &mut socket, &mut inbox, may_call) => accepted,
     };
-    let credit = write_welcome(peer, socket, &calls);
-    let silence = write_session_state(peer, socket, &inbox, &calls);
+    let calls = match accepted {
+        Ok(calls) => calls,
+        Err(end) => return (socket, end),
+    };
+    let credit = write_welcome(peer, &mut socket, &calls);
+    let silence = write_session_state(peer, &mut socket, &inbox, &calls);
     let _counted = peer.service.count_connection();
-    let mut exchange = Exchange::new(peer, socket, inbox, calls, credit, silence);
+    let exchange = SharedExchange::new(Exchange::new(peer, socket, inbox, calls, credit, silence));
     // `exchange.poll` notices that the server stops only if something wakes this task. `stopped` does that,
     // although it isn't polled again: it is still alive, and has this task's waker from the `select!` above.
     let end = poll_fn(|context| exchange.poll(context)).await;
+    let mut exchange = exchange.into_inner();
     if matches!(end, End::Failed(_)) {
         // If the connection has failed because its session has closed, tell the client why.
         exchange.tell_end_of_session().await;
     }
-    end
+    (exchange.into_socket(), end)
 }
 
 /// Waits for the client's hello, and then connects the client to the service so that it can make calls.

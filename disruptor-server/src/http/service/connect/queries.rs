@@ -5,6 +5,7 @@
 
 use std::iter::{self, Zip};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use std::vec;
@@ -31,18 +32,18 @@ const QUERY_BYTES: usize = 2 << 10;
 type Outcome = Result<Replied, ApiError>;
 
 /// One for each query of a batch.
-type Outcomes<'a> = Box<dyn Iterator<Item = Outcome> + Send + 'a>;
+type Outcomes = Box<dyn Iterator<Item = Outcome> + Send>;
 
 /// The numbers of a batch's queries. A cancelled query has none.
 type Numbers = Vec<Option<u64>>;
 
-pub(super) struct Queries<'a> {
-    peer: &'a Peer,
+pub(super) struct Queries {
+    peer: Arc<Peer>,
     /// The batch that further queries may join.
     open: Option<(Numbers, Batch)>,
-    running: FuturesUnordered<Running<'a>>,
+    running: FuturesUnordered<Running>,
     /// The batch whose outcomes are being written.
-    finished: Option<Zip<vec::IntoIter<Option<u64>>, Outcomes<'a>>>,
+    finished: Option<Zip<vec::IntoIter<Option<u64>>, Outcomes>>,
     unanswered: usize,
 }
 
@@ -57,21 +58,22 @@ struct Batch {
     memory: Reservation,
 }
 
-struct Running<'a> {
+struct Running {
     numbers: Numbers,
-    outcomes: BoxFuture<'a, Outcomes<'a>>,
+    outcomes: BoxFuture<'static, Outcomes>,
 }
 
-impl<'a> Future for Running<'a> {
-    type Output = (Numbers, Outcomes<'a>);
+impl Future for Running {
+    type Output = (Numbers, Outcomes);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         self.outcomes.poll_unpin(context).map(|outcomes| (std::mem::take(&mut self.numbers), outcomes))
     }
 }
 
-impl<'a> Queries<'a> {
-    pub(super) fn new(peer: &'a Peer) -> Self {
+impl Queries {
+    pub(super) fn new(peer: &Arc<Peer>) -> Self {
+        let peer = Arc::clone(peer);
         Self { peer, open: None, running: FuturesUnordered::new(), finished: None, unanswered: 0 }
     }
 
@@ -96,9 +98,8 @@ impl<'a> Queries<'a> {
         after: i64,
         timeout_millis: u32,
     ) -> Result<(), ApiError> {
-        let peer = self.peer;
         let timeout = check_timeout(f64::from(timeout_millis) / 1e3)?;
-        check_size(body, peer.max_body_bytes)?;
+        check_size(body, self.peer.max_body_bytes)?;
         if self
             .open
             .as_ref()
@@ -106,6 +107,7 @@ impl<'a> Queries<'a> {
         {
             self.start_open_batch();
         }
+        let peer = &self.peer;
         let (numbers, batch) = self.open.get_or_insert_with(|| {
             let batch = Batch {
                 name: name.to_owned(),
@@ -129,7 +131,7 @@ impl<'a> Queries<'a> {
 
     fn start_open_batch(&mut self) {
         if let Some((numbers, batch)) = self.open.take().filter(|(numbers, _)| !numbers.is_empty()) {
-            self.running.push(Running { numbers, outcomes: Box::pin(batch.run(self.peer)) });
+            self.running.push(Running { numbers, outcomes: Box::pin(batch.run(Arc::clone(&self.peer))) });
         }
     }
 
@@ -168,12 +170,12 @@ impl<'a> Queries<'a> {
     }
 }
 
-fn fail_all<'a>(error: ApiError) -> Outcomes<'a> {
+fn fail_all(error: ApiError) -> Outcomes {
     Box::new(iter::repeat(error).map(Err))
 }
 
 impl Batch {
-    async fn run(self, peer: &Peer) -> Outcomes<'_> {
+    async fn run(self, peer: Arc<Peer>) -> Outcomes {
         let Self { name, after, timeout, arrived, bodies, offsets, memory } = self;
         let mut limits = QueryLimits { after, timeout, arrived };
         if after == LINEARIZABLE {
@@ -184,8 +186,8 @@ impl Batch {
         }
         let name = Some(name).filter(|name| !name.is_empty());
         let explain = {
-            let name = name.clone();
-            move |error| to_http_error(&peer.service, Route::Query(name.as_deref()), error)
+            let (service, name) = (Arc::clone(&peer.service), name.clone());
+            move |error| to_http_error(&service, Route::Query(name.as_deref()), error)
         };
         let run = |bodies| {
             run_queries(&peer.app, &peer.service, name.as_deref(), peer.identity.as_ref(), bodies, limits)
