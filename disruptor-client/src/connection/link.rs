@@ -5,14 +5,12 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use mio::{Interest, Registry, Token, Waker};
+use mio::{Interest, Registry, Waker};
 use tungstenite::{Error, Message, WebSocket};
 
 use super::handshake::Stream;
+use super::watcher::{SOCKET, WAKER};
 use super::{Connection, State, lock};
-
-pub(super) const SOCKET: Token = Token(0);
-const WAKER: Token = Token(1);
 
 pub(super) struct Link {
     /// Taken before the connection's state.

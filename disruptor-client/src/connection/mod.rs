@@ -16,7 +16,8 @@
 //! | `shared` | what the callers and the thread share |
 //! | `link` | one open WebSocket |
 //! | `watcher` | how the reader of a link waits |
-//! | `loan` | how a caller that blocks reads the link, in place of the thread |
+//! | `loan` | when a caller that blocks reads the link, in place of the thread |
+//! | `reading` | how it does that |
 //! | `encoding` | JSON or postcard |
 //! | `requests` | the same calls and queries over HTTP |
 
@@ -29,6 +30,7 @@ mod handshake;
 mod link;
 mod loan;
 mod pending;
+mod reading;
 mod requests;
 mod shared;
 mod table;
@@ -54,11 +56,13 @@ use crate::state::{ConnectionPhase, ConnectionState};
 pub(crate) use client_session::OnClose;
 use client_session::{Arrival, ClientSession};
 pub(crate) use encoding::Encoding;
+use link::Link;
 pub use pending::Pending;
 pub(crate) use pending::{block_on, block_until};
 pub(crate) use requests::{QueryOptions, call_request, query_request};
-use shared::State;
 use table::MAX_KEPT_BYTES;
+
+type State = shared::State<Link>;
 
 /// The connections of a client and its clones, by the name of their service and their encoding.
 #[derive(Debug, Default)]

@@ -7,14 +7,14 @@ use disruptor_api::wire::{Frame, VERSION};
 
 use super::client_session::ClientSession;
 use super::encoding::Encoding;
-use super::link::Link;
 use super::loan::Loan;
 use super::table::Table;
 use crate::error::Error;
 use crate::key::random_id;
 use crate::state::ConnectionState;
 
-pub(super) struct State {
+/// `L` is the link, which needs this state itself.
+pub(super) struct State<L> {
     /// With a call's number, this identifies the call on every server.
     pub(super) client: u128,
     pub(super) table: Table,
@@ -22,7 +22,7 @@ pub(super) struct State {
     pub(super) is_running: bool,
     pub(super) is_dropped: bool,
     /// Present from a welcome on.
-    pub(super) link: Option<Arc<Link>>,
+    pub(super) link: Option<Arc<L>>,
     pub(super) loan: Loan,
     /// Whether the thread will look at the table again without being woken.
     pub(super) is_woken: bool,
@@ -33,7 +33,7 @@ pub(super) struct State {
     pub(super) reported: ConnectionState,
 }
 
-impl State {
+impl<L> State<L> {
     pub(super) fn new(encoding: Encoding, session: Option<ClientSession>) -> Self {
         Self {
             client: random_id(),
@@ -55,7 +55,7 @@ impl State {
     }
 
     /// A caller may still hold a link after the thread has moved on to another.
-    pub(super) fn has_link(&self, link: &Link) -> bool {
+    pub(super) fn has_link(&self, link: &L) -> bool {
         self.link.as_deref().is_some_and(|own| std::ptr::eq(own, link))
     }
 

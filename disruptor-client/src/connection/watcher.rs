@@ -4,9 +4,10 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use disruptor_runtime::__private::BriefPolling;
-use mio::{Events, Poll, Registry};
+use mio::{Events, Poll, Registry, Token};
 
-use super::link::SOCKET;
+pub(super) const SOCKET: Token = Token(0);
+pub(super) const WAKER: Token = Token(1);
 
 pub(super) struct Watcher {
     poll: Poll,
@@ -51,7 +52,7 @@ impl Watcher {
         }
         let of_socket = || events.iter().filter(|event| event.token() == SOCKET);
         Ok(WakeUp {
-            by_caller: events.iter().any(|event| event.token() != SOCKET),
+            by_caller: events.iter().any(|event| event.token() == WAKER),
             by_socket: of_socket().next().is_some(),
             is_readable: of_socket().any(|event| event.is_readable()),
         })

@@ -298,7 +298,7 @@ fn every_way_to_wait_works_after_a_run_of_blocking_calls() {
                 }),
                 6 => {
                     let (refused, next) = (counter.send::<i64>("no number").expect("JSON"), send());
-                    assert_eq!(refused.wait().expect_err("it is refused").status(), Some(422));
+                    assert_eq!(refused.wait().expect_err("it is refused").status(), Some(400));
                     (1, wait(next))
                 }
                 7 => {
@@ -356,7 +356,7 @@ fn a_reply_whose_json_panics_fails_its_call_and_not_the_service() {
         let hasty = client().retry_for(Duration::ZERO).build().expect("a URL").service("unlucky");
         let add = |service: &Service| service.send::<i64>(&1).expect("JSON").wait().map(|it| it.reply);
         assert_eq!(add(&hasty).expect("a reply"), 12);
-        assert!(!add(&hasty).expect_err("the connection ends").is_without_effect());
+        assert!(matches!(add(&hasty), Err(Error::Unreachable { was_sent: true, .. })));
         assert_eq!(add(&patient).expect("a reply"), 14);
     });
 }
