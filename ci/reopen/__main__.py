@@ -153,7 +153,7 @@ def main() -> None:
     parser.add_argument("--record", metavar="COMMIT", help="store the programs' data as a release")
     arguments = parser.parse_args()
     try:
-        names = ("disruptor", "warehouse", "mailroom", "shop")
+        names = ("disruptor", "warehouse", "mailroom", "store")
         programs = Programs(**{name: existing(arguments.programs / name) for name in names})
         if arguments.record:
             record(programs, RELEASES / arguments.record)

@@ -1,4 +1,4 @@
-"""The two services of examples/shop, with messages that wait in a snapshot and after it.
+"""The two services of ci/warehouse/store.rs, with messages that wait in a snapshot and after it.
 
 The wallet's log is too small for one message, which holds up all later ones. Before that, the wallet had lost
 a message, and the channel was resumed. Each order is closed, so its timeout changes nothing when it fires.

@@ -49,18 +49,17 @@ def write(programs: Programs, directory: Path) -> None:
 def check_shape(manifest: dict[str, Any]) -> None:
     """Fail unless the manifest has recorded each change."""
     stages = {stage["name"]: stage for stage in manifest["stages"]}
-    schemas = manifest["schemas"]
+    shapes = {part: [it["type"] for it in types] for part, types in manifest["shapes"].items()}
     wanted = {
         "a former name": stages["tally"]["former_names"],
         "a reshard": stages["tally"]["reshards"],
         "a late stage": stages["stamp"]["first"],
         "a removed stage": manifest["retired"],
         "a rebuild": manifest["rebuilt_at"],
-        "a binary input": "binary" in schemas["input"][0],
-        "a result": "result" in schemas["reply"][0],
-        "a binary state": "binary" in schemas["state.deliver"][0],
-        "an earlier output in JSON": len(schemas["output"]) > 1 and "json" in schemas["output"][0],
-        "an accepted change": any("accepted" in one for one in schemas["message"]),
+        "a binary input": "binary" in shapes["input"][0],
+        "a result": "result" in shapes["reply"][0],
+        "a binary state": "binary" in shapes["state.deliver"][0],
+        "an earlier output in JSON": len(shapes["output"]) > 1 and "json" in shapes["output"][0],
     }
     for what, is_there in wanted.items():
         testkit.require(is_there, f"the manifest lacks {what}: {manifest}")
@@ -77,7 +76,8 @@ def require_refusal(programs: Programs, directory: Path, edition: str, reason: s
 
 def observe(programs: Programs, directory: Path, seen: Responses) -> None:
     """Start builds that the manifest refuses, and then one that relies on it for all changes."""
-    require_refusal(programs, directory, "unfit", UNFIT_FIELD)
+    if "shapes" in json.loads((directory / NOTE).read_bytes()[NOTE_HEAD_BYTES:]):
+        require_refusal(programs, directory, "unfit", UNFIT_FIELD)
     require_refusal(programs, directory, "first", "stamp")
     require_refusal(programs, directory / YOUNG, "second", "`count`")
     with programs.serve_mailroom(directory) as server:

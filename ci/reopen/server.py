@@ -80,7 +80,7 @@ class Programs:
     disruptor: Path
     warehouse: Path
     mailroom: Path
-    shop: Path
+    store: Path
 
     def run(self, directory: Path, *arguments: str) -> None:
         """Run a command of `disruptor`, which must succeed."""
@@ -100,7 +100,7 @@ class Programs:
 
     def serve_shop(self, directory: Path) -> Server:
         """Return the shop, like `serve`."""
-        return Server([self.shop], cwd=directory, env={}, stop_signal=signal.SIGTERM)
+        return Server([self.store], cwd=directory, env={}, stop_signal=signal.SIGTERM)
 
     def serve_mailroom(self, directory: Path, *more: str, edition: str = "second") -> Server:
         """Return an edition of the mailroom, like `serve`. It requires `TOKEN`."""

@@ -216,8 +216,6 @@ fn first() -> Builder<FirstMailroom<(), (), ()>> {
         .sessions(CENTURY)
         .snapshot_interval(CENTURY)
         .schemas()
-        .state_schema::<Boxes, _>()
-        .state_schema::<Streets, _>()
         .output_schema::<FirstDelivered>()
         .message_schema::<Letter<u64>>()
 }
@@ -230,8 +228,6 @@ fn second() -> Builder<Mailroom<(), (), ()>> {
         .sessions(CENTURY)
         .snapshot_interval(CENTURY)
         .schemas()
-        .state_schema::<Boxes, _>()
-        .state_schema::<Streets, _>()
         .message_schema::<Letter<u32>>()
 }
 
@@ -242,7 +238,6 @@ fn changing() -> Builder<Mailroom<(), (), ()>> {
         .reshard(Streets::divide)
         .removed_stage("audit")
         .new_stage("stamp")
-        .accept_type_change("message.number")
 }
 
 fn serve_first(service: Builder<FirstMailroom<(), (), ()>>) -> ExitCode {

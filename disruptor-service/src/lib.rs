@@ -56,7 +56,8 @@ pub use base::identity::Caller;
 pub use base::session::{CloseReason, Session, SessionEvent};
 pub use base::skip::Skip;
 pub use base::status::{
-    ChannelState, ChannelStatus, EffectStatus, HandlerStatus, Phase, SnapshotStatus, Status, Warning,
+    BuildStatus, ChannelState, ChannelStatus, EffectStatus, HandlerStatus, Phase, SnapshotStatus, Status,
+    Warning,
 };
 pub use calls::pending::{Answer, Pending};
 pub use channels::{Receiver, To};
@@ -83,6 +84,7 @@ pub use stored::contract::StoredSchema;
 #[doc(hidden)]
 pub use stored::decisions::last_acceptance;
 pub use stored::entry::is_internal;
+pub use stored::message::Input;
 
 // The expansion of a named pipeline finds this in the crate whose macro was called.
 #[doc(hidden)]
@@ -118,10 +120,13 @@ pub mod __private {
     /// What the expansions of `stored_as_json!` and its siblings need.
     pub mod codec {
         pub use disruptor_journal::EncodeBuffer;
+        pub use disruptor_shape::{Format as ShapeFormat, Mismatch, Shape};
         pub use schemars::JsonSchema;
 
-        pub use crate::stored::codec::{Binary, Format, Json, Trace, encode, encode_unchecked, save};
-        pub use crate::stored::contract::{Direction, Layout, StoredType};
+        pub use crate::stored::codec::{
+            Binary, Format, Json, Trace, check_binary, encode, encode_unchecked, ignored_field, save,
+        };
+        pub use crate::stored::contract::{Codec, Shaped, StoredType};
 
         /// Finds a state's `on_timer`.
         pub mod timer {

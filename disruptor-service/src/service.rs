@@ -415,11 +415,10 @@ impl<D: Declaration> Service<D> {
     }
 
     /// Switches [`Context::version`](crate::Context::version) on all replicas, and returns the sequence from
-    /// which the new version applies. Deploy the new build everywhere first: an older build stops at that
-    /// sequence.
+    /// which the new version applies.
     ///
     /// # Errors
-    /// Returns [`Error::Rejected`] if the version is higher than this build's, or lower than the log's, and
+    /// Returns [`Error::Rejected`] if the version is higher than any voter's, or lower than the log's, and
     /// if another leader has replaced the upgrade's entry.
     pub fn upgrade(&self, version: u32) -> Result<Sequence, Error> {
         let Status { version: current, build_version, .. } = self.live_status()?;
@@ -430,8 +429,26 @@ impl<D: Declaration> Service<D> {
             );
             return Err(Error::Rejected { reason });
         }
+        self.check_voters_have(version)?;
         let receipt = self.0.shared.gate.append(Entry::Version(version), SystemTime::now())?;
         self.wait_for(|status| Self::upgrade_outcome(status, &receipt, version))
+    }
+
+    /// Fails unless every voter implements this version. One that has just started gets a moment to say so.
+    fn check_voters_have(&self, version: u32) -> Result<(), Error> {
+        let first_behind = || {
+            let voters = self.status().voters;
+            voters.into_iter().find(|(_, build)| build.is_none_or(|build| build.version < version))
+        };
+        self.0.shared.wait_until(Instant::now() + Duration::from_secs(1), || first_behind().is_none());
+        let Some((voter, build)) = first_behind() else { return Ok(()) };
+        let has =
+            build.map_or("hasn't told its build".to_owned(), |it| format!("has version {}", it.version));
+        let reason = format!(
+            "cannot upgrade to version {version}: the server `{voter}` {has}; start it with the new build, or \
+             remove it from the cluster"
+        );
+        Err(Error::Rejected { reason })
     }
 
     /// Returns the result of an upgrade to `version`, or `None` while it isn't known. `receipt` belongs to
@@ -634,6 +651,42 @@ impl<D: Declaration> Service<D> {
     pub fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
         self.0.shared.gate.release_channels();
         couriers::has_no_channel_entry(log, held)
+    }
+
+    /// Tells the service the names of its voters, and this server's own.
+    #[doc(hidden)]
+    pub fn set_voters(&self, own_name: &str, names: Vec<String>) {
+        let mut voters = lock(&self.0.shared.voters);
+        if voters.names != names {
+            voters.own_name = own_name.to_owned();
+            voters.names = names;
+            voters.has_news = true;
+            self.0.shared.signals.supervisor.wake();
+        }
+    }
+
+    /// Returns this standby's build, if it runs on the stored data and the leader hasn't recorded it. Pass it to
+    /// the leader's [`note_build`](Self::note_build).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unrecorded_build(&self, own_name: &str) -> Option<Vec<u8>> {
+        let shared = &self.0.shared;
+        let run = shared.readable_run().ok()?;
+        let is_recorded =
+            lock(&run.builds).voters.get(own_name).and_then(Option::as_ref) == Some(&shared.build);
+        (!is_recorded).then(|| serde_json::to_vec(&shared.build).expect("its keys are strings"))
+    }
+
+    /// Tells the leader which build a voter runs.
+    #[doc(hidden)]
+    pub fn note_build(&self, voter: &str, build: &[u8]) {
+        let shared = &self.0.shared;
+        if let (true, Ok(build)) = (shared.signals.leads.get(), serde_json::from_slice(build)) {
+            let mut voters = lock(&shared.voters);
+            voters.told.insert(voter.to_owned(), build);
+            voters.has_news = true;
+            shared.signals.supervisor.wake();
+        }
     }
 
     /// Returns the types that the service publishes.

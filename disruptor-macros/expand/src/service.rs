@@ -34,7 +34,7 @@ fn take_fields(body: &mut Body, plan: &ExpansionPlan) {
     }
 }
 
-/// Generates the struct of a service, and the alias for the type of the running service.
+/// Generates the struct of a service, and the aliases for the types of its builder and of the running service.
 ///
 /// If the service can't be generated, the alias is defined as `[(); compile_error!(…)]`. rustc then reports
 /// no follow-on errors in code that uses the alias. The rest of the expansion repeats the same error, but
@@ -49,18 +49,21 @@ pub fn types(crate_path: &TokenStream, declaration: Declaration) -> TokenStream 
     let structure = named::structure(named, &fields);
     let (alias, doc) = (format_ident!("{name}Service"), format!("[`{name}`], while it runs."));
     let head = quote!(#[doc = #doc] #visibility type #alias);
+    let (builder, doc) = (format_ident!("{name}Builder"), format!("[`{name}`], before it starts."));
+    let builder_head = quote!(#[doc = #doc] #visibility type #builder);
     if let Some((place, text)) = report.errors().next() {
         let error = error(place, text);
-        return quote!(#structure #head = [(); #error];);
+        return quote!(#structure #head = [(); #error]; #builder_head = #alias;);
     }
     let (marker, (text, help)) = (marker(named, &fields), WRONG_MACRO);
     let error = error(name.span().into(), &format!("{text}\nhelp: {help}"));
     // A program needn't use the alias. An `allow` would be an error where the warning is forbidden.
-    let usage = quote!(const _: fn(&#alias) = |_| {};);
+    let usage = quote!(const _: fn(&#alias, &#builder) = |_, _| {};);
     quote! {
         #structure
         #crate_path::__private::if_services! {
-            { #head = #crate_path::Service<#marker>; #usage } else { #head = [(); #error]; }
+            { #head = #crate_path::Service<#marker>; #builder_head = #crate_path::Builder<#marker>; #usage }
+            else { #head = [(); #error]; #builder_head = #alias; }
         }
     }
 }

@@ -42,6 +42,13 @@ pub struct ServiceStatus {
     pub version: u32,
     /// The highest version that this server's program implements.
     pub build_version: u32,
+    /// Identifies this server's program.
+    #[cfg_attr(feature = "utoipa", schema(example = "3fa9c1d2"))]
+    pub build: String,
+    /// The build of each voter, also of absent ones, as the leader has recorded it. Absent unless the service
+    /// is replicated and runs on this server.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub builds: Vec<ServiceBuild>,
     /// The number of pending timers.
     pub timers: u64,
     /// The number of clients that have a WebSocket to the service. The leader counts those that a standby
@@ -80,6 +87,22 @@ pub struct ServiceStatus {
     /// What has gone wrong without stopping the service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<ServiceWarning>,
+}
+
+/// The build that a voter of a service runs.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServiceBuild {
+    /// The server's name.
+    pub server: String,
+    /// Identifies its program. Absent until the server has told the leader.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build: Option<String>,
+    /// The highest version that this program implements.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build_version: Option<u32>,
 }
 
 /// The progress of a service's stage with an effect.

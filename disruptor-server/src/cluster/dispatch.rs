@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Cluster, relay, wire};
+use super::{Cluster, relay, service, wire};
 
 /// Registers the handler for other servers' requests.
 pub(super) fn serve(cluster: &Arc<Cluster>) {
@@ -25,6 +25,7 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
         [wire::ALERTS, rest @ ..] => cluster.respond_with_alerts(rest),
         [wire::CHANNELS, rest @ ..] => cluster.receive_messages(rest),
         [wire::CHECK_DEFINITION, text @ ..] => cluster.respond_to_check_definition(text),
+        [wire::BUILD, rest @ ..] => service::builds::respond(cluster, rest),
         // This is `wire::RELAY`. `publish_relayed` refuses anything else.
         _ => wire::encode(&cluster.publish_relayed(request)),
     }

@@ -68,6 +68,9 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn isolate(&self, isolation: Arc<dyn Isolation>);
     fn require_lease(&self, renew: Option<RenewLease>);
     fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error>;
+    fn set_voters(&self, own_name: &str, names: Vec<String>);
+    fn unrecorded_build(&self, own_name: &str) -> Option<Vec<u8>>;
+    fn note_build(&self, voter: &str, build: &[u8]);
     fn may_lead(&self) -> bool;
     fn lead(&self);
     fn detach(&self);

@@ -58,7 +58,7 @@ impl<D: Declaration> BinaryFormat<D> {
         }
         // For any other type, `connection.encode` encodes `input` again, and checks that it reads back the
         // same.
-        match Binary::refusing_json(|| connection.encode(&input)) {
+        match Binary::refusing_json(|| connection.encode(&input, None)) {
             Ok(encoded) => Ok(encoded?),
             // The log stores this type as JSON, so only the JSON was checked. The client's postcard might
             // still have been misread, so refuse the call.

@@ -153,7 +153,7 @@ impl<D: Declaration> TypedCalls<D> {
             return Ok(body);
         }
         let input = formats.parse(body).map_err(RequestError::Invalid)?;
-        Ok(connection.encode(&input)?)
+        Ok(connection.encode(&input, (formats.syntax == Syntax::Json).then_some(body))?)
     }
 
     /// Encodes the body of a new call, and appends it to `staged_inputs`.
@@ -169,8 +169,9 @@ impl<D: Declaration> TypedCalls<D> {
             let too_large = PublishError::TooLarge { bytes: input.len(), most: max_bytes };
             return Err(CallError::Publish(too_large).into());
         }
+        let start = self.staged_inputs.len();
         self.staged_inputs.extend_from_slice(input);
-        Ok(())
+        Ok(self.connection.admit(&mut self.staged_inputs, start)?)
     }
 
     /// Returns the sequence of the next outcome that will be written, or `None` if no outcome is waiting.

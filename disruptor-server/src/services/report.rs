@@ -1,14 +1,15 @@
 //! A service's status, stages and topology, as the API shows them.
 
 use disruptor_api::{
-    PipelineState, PipelineStatus, Recovery, ServiceChannel, ServiceEffect, ServiceFailure, ServicePhase,
-    ServiceSnapshot, ServiceStatus, ServiceWarning, StageStatus, Topology, TopologyStage, build,
+    PipelineState, PipelineStatus, Recovery, ServiceBuild, ServiceChannel, ServiceEffect, ServiceFailure,
+    ServicePhase, ServiceSnapshot, ServiceStatus, ServiceWarning, StageStatus, Topology, TopologyStage,
+    build,
 };
 use disruptor_engine::Stream;
 use disruptor_runtime::{Sequence, StageSnapshot};
 use disruptor_service::{
-    ChannelState, ChannelStatus, EffectStatus, Failure, FailureKind, Phase, StageInfo, StageKind, Status,
-    Warning,
+    BuildStatus, ChannelState, ChannelStatus, EffectStatus, Failure, FailureKind, Phase, StageInfo,
+    StageKind, Status, Warning,
 };
 use disruptor_topology::Drawing;
 
@@ -138,6 +139,8 @@ impl ServiceHost {
             outputs: outputs_name(&self.name),
             version: status.version,
             build_version: status.build_version,
+            build: name_of(status.build),
+            builds: status.voters.iter().map(describe_voter).collect::<Vec<_>>(),
             timers: status.timers as u64,
             connections: self.connections() as u64,
             sessions: status.sessions as u64,
@@ -325,6 +328,18 @@ fn describe_recovery(status: &Status) -> Option<Recovery> {
     let to = status.recovery_to;
     let replayed = (status.processed - from) as f64 / (to - from).max(1) as f64;
     Some(build!(Recovery { from, to, progress: replayed.clamp(0.0, 1.0) }))
+}
+
+fn name_of(build: BuildStatus) -> String {
+    format!("{:08x}", build.program)
+}
+
+fn describe_voter((server, build): (&String, &Option<BuildStatus>)) -> ServiceBuild {
+    build!(ServiceBuild {
+        server: server.clone(),
+        build: build.map(name_of),
+        build_version: build.map(|it| it.version),
+    })
 }
 
 fn describe_effect(EffectStatus { stage, next, stalled, .. }: &EffectStatus) -> ServiceEffect {

@@ -356,6 +356,18 @@ impl<D: Declaration> Backend for Served<D> {
         self.service.place(cores, wait)
     }
 
+    fn set_voters(&self, own_name: &str, names: Vec<String>) {
+        self.service.set_voters(own_name, names);
+    }
+
+    fn unrecorded_build(&self, own_name: &str) -> Option<Vec<u8>> {
+        self.service.unrecorded_build(own_name)
+    }
+
+    fn note_build(&self, voter: &str, build: &[u8]) {
+        self.service.note_build(voter, build);
+    }
+
     fn may_lead(&self) -> bool {
         self.service.may_lead()
     }

@@ -20,7 +20,7 @@ pub struct Failure {
     /// True if a client's call has emitted an output that can't be stored. The leader skips such a call by
     /// itself, unless the stored data shows that an earlier run has handled it.
     pub(crate) is_refusal: bool,
-    /// True if the stored data shows that an earlier run has handled the input.
+    /// True if the stored data shows that an earlier run has handled the input, or may have.
     pub(crate) is_answered: bool,
     /// True if the run has ended because its log was closed.
     pub(crate) is_log_closed: bool,
@@ -122,7 +122,7 @@ impl Failure {
     pub fn hint(&self) -> &'static str {
         match self.kind {
             FailureKind::Input if self.is_answered => {
-                "deploy a build that handles this call, which was answered"
+                "deploy a build that handles this call, such as the one that led last, which may have answered it"
             }
             FailureKind::Input | FailureKind::Timer(_) => "deploy a fix, or skip that sequence",
             FailureKind::Effect => "fix the cause and restart the service, or skip that sequence",

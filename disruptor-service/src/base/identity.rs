@@ -16,9 +16,7 @@ const USER: &str = "user:";
 const SERVICE: &str = "service:";
 
 /// The regular expression in the JSON schema of a `Caller`.
-pub(crate) const PATTERN: &str = "^(token|user|service):";
-/// The same expression in contracts that were stored before services could send messages to each other.
-pub(crate) const PATTERN_WITHOUT_SERVICES: &str = "^(token|user):";
+const PATTERN: &str = "^(token|user|service):";
 
 /// The verified identity of a caller. It is displayed and serialized as `token:NAME`, `user:NAME` or
 /// `service:NAME`, so a user can't pass for a token by choosing its name. Cloning it doesn't allocate.

@@ -1,5 +1,6 @@
 //! What a service reports about itself.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use disruptor_journal::Sequence;
@@ -58,6 +59,10 @@ pub struct Status {
     pub outputs: u64,
     /// The latest snapshot that this process has loaded or written.
     pub snapshot: Option<SnapshotStatus>,
+    /// This replica's build.
+    pub build: BuildStatus,
+    /// The build of each voter of a replicated service, as far as the leader has recorded it.
+    pub voters: BTreeMap<String, Option<BuildStatus>>,
     /// The number of snapshots that this process has written.
     pub snapshots: u64,
     /// Why the latest snapshot couldn't be written, or why recovery ignored a snapshot.
@@ -78,6 +83,16 @@ pub struct Status {
     pub lost_process: Option<Failure>,
     /// Why the service has stopped.
     pub failure: Option<Failure>,
+}
+
+/// Which build a replica runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BuildStatus {
+    /// A hash of the executable.
+    pub program: u32,
+    /// The highest [version](crate::Builder::version) that it implements.
+    pub version: u32,
 }
 
 /// How long a stage's handler takes.

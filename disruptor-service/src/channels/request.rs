@@ -49,13 +49,14 @@ impl<'a> Batch<'a> {
     /// Returns the entries that the receiver must log for the batch's messages. `inbox` is the position in
     /// the channel up to which the receiver has accepted messages.
     ///
-    /// Stops at the first message that is too large or can't be decoded. If the batch begins with such a
-    /// message, this fails with the reason.
+    /// Stops at the first message that is too large, or that this or another voter can't decode. If the
+    /// batch begins with such a message, this fails with the reason.
     pub(crate) fn entries<D: Declaration>(
         &self,
         sender: &'a str,
         inbox: Position,
         max_input_bytes: usize,
+        check_voters: impl Fn(&[u8]) -> Result<(), String>,
     ) -> Result<Vec<Entry<'a>>, String> {
         let mut entries = Vec::new();
         if self.start != inbox {
@@ -66,7 +67,9 @@ impl<'a> Batch<'a> {
         let mut checker = InputChecker::<D>::new();
         let mut position = inbox;
         for &(time, input) in &self.messages {
-            if let Err(reason) = check_input(&mut checker, input, max_input_bytes) {
+            if let Err(reason) =
+                check_input(&mut checker, input, max_input_bytes).and_then(|()| check_voters(input))
+            {
                 if entries.is_empty() {
                     let number = position.message_count;
                     return Err(format!("the receiver can't take message {number}: {reason}"));

@@ -15,11 +15,11 @@ use crate::stored::codec::encode_input;
     note = "for the declaration `struct Wallet;`, write `To<WalletService>`"
 )]
 pub trait Receiver: 'static {
-    /// The service's declaration. Its input is the type of the messages.
+    /// The service's declaration. Its input is the type of the messages: see [`Input`](crate::Input).
     type Declaration: Declaration;
 }
 
-type Input<S> = <<S as Receiver>::Declaration as Declaration>::Input;
+type InputOf<S> = <<S as Receiver>::Declaration as Declaration>::Input;
 
 /// A stateful stage's channel to the service `S`. The stage lists it as `wallet: To<WalletService>`, where
 /// `wallet` is the name under which the program runs that service.
@@ -41,7 +41,7 @@ impl<S: Receiver> To<S> {
     ///
     /// A message that can't be encoded or is too large fails the stage, like an [output](Context::emit) that
     /// can't be stored.
-    pub fn send(&mut self, message: &Input<S>) {
+    pub fn send(&mut self, message: &InputOf<S>) {
         // Only buffer the message, or the first error. `pass_on` takes them after the handler has returned.
         match encode_input::<S::Declaration>(&mut self.buffer, message) {
             Ok(bytes) => {

@@ -15,6 +15,7 @@ mod values;
 mod wrappers;
 
 // The expansion takes these items from here, because the user's scope may have other items with their names.
+pub use std::marker::PhantomData;
 pub use std::option::Option::Some;
 pub use std::result::Result::Ok;
 
@@ -22,11 +23,13 @@ pub use disruptor_pipeline::HandlerResult;
 
 pub use crate::base::slot::{Header, Slot};
 pub use crate::channels::{sender, target};
+pub use crate::handler::state::Kept;
 pub use crate::stages::collector::Collector;
 pub use crate::stages::places::Places;
 pub use crate::stages::threads::{Layout, default_wait, launch};
 pub use crate::stages::wiring::{Inline, Launched, Recipe, Wiring};
 pub use crate::stages::{Effect, Plain, Returns, Stateful};
+pub use crate::stored::contract::{CodecOf, Codecs, OwnCodec};
 pub use crate::{Context, Declaration, Failure, FollowUp, Keeps, StageInfo, StageKind, Target};
 pub use checks::{
     Checked, CopiedToCaller, DeclaredState, HasInitialValue, MovesToStage, Stored, may_handle_timers,

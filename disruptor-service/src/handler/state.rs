@@ -3,6 +3,7 @@
 use disruptor_journal::BoxError;
 
 use super::context::Context;
+use crate::stored::contract::{Shaped, StoredType};
 
 /// The state of a stage that is declared with `{ state: Type }`.
 ///
@@ -44,10 +45,19 @@ pub trait State: Clone + Send + 'static {
         context.report_unhandled_timer();
     }
 
-    /// Returns the layout of a state that is saved with the binary codec.
+    /// Describes what `save` writes.
     #[doc(hidden)]
     #[must_use]
-    fn layout() -> Option<crate::stored::contract::Layout> {
-        None
+    fn stored_type() -> StoredType {
+        StoredType::Own
+    }
+}
+
+/// Stands for what a state saves.
+pub struct Kept<S>(S);
+
+impl<S: State> Shaped for Kept<S> {
+    fn stored_type() -> StoredType {
+        S::stored_type()
     }
 }

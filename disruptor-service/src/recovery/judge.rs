@@ -44,7 +44,7 @@ pub(crate) fn judge(
         rebuilds: config.ignores_snapshots,
     };
     draft.replace_stages(stages)?;
-    admit_schemas(&mut draft.manifest, config, draft.is_log_empty)?;
+    admit_shapes(&mut draft.manifest, config, draft.is_log_empty)?;
     draft.outdate_snapshots();
     // Only a leader knows how far the effects have got, and where the log ends.
     if leads {
@@ -283,39 +283,39 @@ fn check_replay_loses_no_messages(manifest: &Manifest, chosen: Option<&Candidate
     Err(Failure::new(FailureKind::Settings, reason).at(sequence))
 }
 
-/// Adds the schemas of this build's types to the manifest. Fails if those types can't read the stored data.
-fn admit_schemas(manifest: &mut Manifest, config: &Config, is_log_empty: bool) -> Result<(), Failure> {
-    // Forget the stored schemas of data that this build won't read. With an empty log, it reads no data.
+/// Adds the shapes of this build's types to the manifest. Fails if those types can't read the stored data.
+fn admit_shapes(manifest: &mut Manifest, config: &Config, is_log_empty: bool) -> Result<(), Failure> {
+    // Forget the stored shapes of data that this build won't read. With an empty log, it reads no data.
     if is_log_empty {
-        manifest.schemas.0.clear();
+        manifest.shapes.0.clear();
     } else {
-        forget_schemas_of_unloaded_states(manifest, config);
+        forget_shapes_of_unloaded_states(manifest, config);
     }
-    let Manifest { stages, schemas, .. } = manifest;
-    let key_of = |build_key: &str| schema_key(build_key, stages.as_slice());
+    let Manifest { stages, shapes, .. } = manifest;
+    let key_of = |build_key: &str| shape_key(build_key, stages.as_slice());
     // With `JudgedByData`, a build may go back to an earlier version of a type. The recovery then stops only
     // if it meets a stored value that the earlier version can't read.
-    let admitted = schemas.admit(&config.contract, key_of, Rollback::JudgedByData);
+    let admitted = shapes.admit(&config.contract, key_of, Rollback::JudgedByData);
     admitted.map_err(|reason| Failure::new(FailureKind::Settings, reason))
 }
 
-/// Removes the schemas of the saved states that this build won't load: those of removed stages, or with
+/// Removes the shapes of the saved states that this build won't load: those of removed stages, or with
 /// `ignore_snapshots`, all of them.
-fn forget_schemas_of_unloaded_states(manifest: &mut Manifest, config: &Config) {
-    let Manifest { stages, schemas, .. } = manifest;
+fn forget_shapes_of_unloaded_states(manifest: &mut Manifest, config: &Config) {
+    let Manifest { stages, shapes, .. } = manifest;
     let is_loaded = |id: &str| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
-    schemas.0.retain(|key, _| match key.strip_prefix(STATE_PREFIX) {
+    shapes.0.retain(|key, _| match key.strip_prefix(STATE_PREFIX) {
         Some(stage_id) => is_loaded(stage_id),
-        // This isn't the schema of a state.
+        // This isn't the shape of a state.
         None => true,
     });
 }
 
-/// Converts `build_key`, this build's key for a type's schema, into the manifest's key.
+/// Converts `build_key`, this build's key for a type's shape, into the manifest's key.
 ///
 /// Only the keys of states differ: `state.<stage name>` becomes `state.<stage id>`. Other keys, such as
 /// `input`, stay the same.
-fn schema_key(build_key: &str, stages: &[Stage]) -> String {
+fn shape_key(build_key: &str, stages: &[Stage]) -> String {
     if let Some(stage_name) = build_key.strip_prefix(STATE_PREFIX)
         && let Some(stage) = stages.iter().find(|stage| stage.name == stage_name)
     {

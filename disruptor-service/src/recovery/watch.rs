@@ -161,7 +161,7 @@ impl Watch {
     }
 
     /// Returns `Some(sequence)` if this standby must replace its states with a snapshot that the leader has
-    /// taken after `sequence`. `build` is the version that this standby runs.
+    /// taken after `sequence`. `build` is the id of this standby's build.
     pub(crate) fn standby_needs_snapshot_after(&self, build: u32) -> Option<Sequence> {
         let leader_runs_same_build = self.stored.build == build;
         // Even with the same build, the states can differ: a new build may keep extra data in them, and each
@@ -172,9 +172,9 @@ impl Watch {
     }
 
     /// Stores the planned manifest, whose changes then apply from the current end of the log on. `build` is
-    /// the version that this new leader runs.
+    /// the id of this new leader's build.
     pub(crate) fn store_manifest(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
-        let manifest = self.manifest_to_record(log, ports, build);
+        let manifest = self.manifest_to_record(log, build);
         // If the saved manifest can't be loaded, it is overwritten.
         let is_saved = matches!(Manifest::load(log), Ok(Some(saved)) if saved == manifest);
         if !is_saved {
@@ -185,10 +185,10 @@ impl Watch {
     }
 
     /// Returns the planned manifest as it must be stored for a leader that goes live now. `build` is the
-    /// version that this leader runs.
-    fn manifest_to_record(&self, log: &Stream, ports: &Ports, build: u32) -> Manifest {
+    /// id of this leader's build.
+    fn manifest_to_record(&self, log: &Stream, build: u32) -> Manifest {
         let mut manifest = self.planned.clone().effective_by(log.next_sequence());
-        if self.may_differ_from_last_leader(&manifest, ports, build) {
+        if self.may_differ_from_last_leader(&manifest, build) {
             // The standbys' states may then differ from this leader's too. So tell each standby that runs
             // `build` to replace its states with a snapshot that this leader takes after `build_from`.
             manifest.build = build;
@@ -200,18 +200,9 @@ impl Watch {
         manifest
     }
 
-    /// Whether this run's states may differ from the last leader's. `build` is the service's version here.
-    fn may_differ_from_last_leader(&self, manifest: &Manifest, ports: &Ports, build: u32) -> bool {
-        // `manifest.build` should be the last leader's version, but is too low if that leader ran an earlier
-        // release of this crate, which didn't set it. The version of the log's latest entry is a second lower
-        // bound, so take the higher of the two.
-        let version_of_latest_entry = ports.version.get();
-        let last_leaders_build = i64::from(manifest.build).max(version_of_latest_entry);
-        if last_leaders_build != i64::from(build) {
-            return true;
-        }
-        // Replicas are upgraded at different times, so even the same build can have different states. This
-        // run is sure to match only if its `first_entry` is after `manifest.build_from`.
-        !manifest.run_shares_leaders_states(self.first_entry)
+    /// Whether this run's states may differ from the last leader's. Replicas are upgraded at different times,
+    /// so even the same build can have different states.
+    fn may_differ_from_last_leader(&self, manifest: &Manifest, build: u32) -> bool {
+        manifest.build != build || !manifest.run_shares_leaders_states(self.first_entry)
     }
 }

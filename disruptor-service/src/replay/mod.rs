@@ -414,7 +414,7 @@ impl<D: Declaration> Replay<D> {
             accepted_below: stored.decisions.accepted_below,
             snapshots_after: manifest.snapshots_compared_after(pass.machine.next_sequence()),
             replays_from: manifest.replays_from,
-            build: self.shared.config.version,
+            build: self.shared.build.id,
             outputs: &self.outputs,
         };
         let (mut report, divergence) = pass.verify(compared)?;

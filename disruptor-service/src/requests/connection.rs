@@ -375,12 +375,17 @@ impl<D: Declaration> Connection<D> {
         self.max_input_bytes
     }
 
-    /// Encodes an input.
+    /// Encodes an input. `json` is the body from which serde has parsed it, if any.
     ///
     /// # Errors
-    /// Returns [`CallError::Invalid`] if the input wouldn't read back the same.
-    pub fn encode(&mut self, input: &D::Input) -> Result<&[u8], CallError> {
-        self.checker.encode(&mut self.buffer, input).map_err(|reason| CallError::Invalid { reason })
+    /// Returns [`CallError::Invalid`] if the input wouldn't read back the same, or lacks a field of `json`.
+    pub fn encode(&mut self, input: &D::Input, json: Option<&[u8]>) -> Result<&[u8], CallError> {
+        let invalid = |reason| CallError::Invalid { reason };
+        let encoded = self.checker.encode(&mut self.buffer, input).map_err(invalid)?;
+        if let Some(json) = json {
+            self.registration.shared.input_codec.check_nothing_dropped(json, encoded).map_err(invalid)?;
+        }
+        Ok(encoded)
     }
 
     /// Checks an input that is already encoded.
@@ -389,6 +394,20 @@ impl<D: Declaration> Connection<D> {
     /// Returns [`CallError::Invalid`] if it can't be decoded.
     pub fn check(&mut self, encoded: &[u8]) -> Result<(), CallError> {
         self.checker.check(encoded).map_err(|reason| CallError::Invalid { reason })
+    }
+
+    /// Checks that the log may take the encoded input at the end of `inputs`, which begins at `start`, and
+    /// replaces it with the bytes to log.
+    ///
+    /// # Errors
+    /// Returns [`CallError::Invalid`] if a voter can't read it, or if only a service may send it.
+    #[inline]
+    pub fn admit(&self, inputs: &mut Vec<u8>, start: usize) -> Result<(), CallError> {
+        if let Some(readers) = self.registration.shared.gate.readers() {
+            let input = inputs.split_off(start);
+            inputs.extend_from_slice(&readers.admit_call(&input)?);
+        }
+        Ok(())
     }
 
     /// Returns true if the service may already have this call. [`try_send`](Self::try_send) then ignores its

@@ -229,7 +229,8 @@ fn encode_within_limit<D: Declaration>(
     input: &D::Input,
 ) -> Result<Vec<u8>, CallError> {
     let max_bytes = connection.max_input_bytes();
-    let encoded = connection.encode(input)?.to_vec();
+    let mut encoded = connection.encode(input, None)?.to_vec();
+    connection.admit(&mut encoded, 0)?;
     if encoded.len() > max_bytes {
         return Err(CallError::Publish(PublishError::TooLarge { bytes: encoded.len(), most: max_bytes }));
     }

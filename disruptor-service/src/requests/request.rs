@@ -198,7 +198,11 @@ impl<'a, D: Declaration> Request<'a, D> {
                 Err(reason) => return self.try_send_invalid(reason, body),
             };
             let deadline = None;
-            match encode_input::<D>(buffer, input) {
+            let is_whole = |encoded| match body.as_json() {
+                Some(json) => self.shared.input_codec.check_nothing_dropped(json, encoded).map(|()| encoded),
+                None => Ok(encoded),
+            };
+            match encode_input::<D>(buffer, input).and_then(is_whole) {
                 Ok(encoded) => self.try_send(encoded, Some(body), deadline),
                 Err(reason) => self.try_send_invalid(&reason, body),
             }

@@ -33,4 +33,6 @@ pub(crate) struct Basis {
     pub(crate) resharded: Vec<String>,
     pub(crate) decisions: Decisions,
     pub(crate) limits: Limits,
+    /// False if the loaded states are known to have no field that this build would lose.
+    pub(crate) checks_fields: bool,
 }

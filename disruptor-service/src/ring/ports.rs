@@ -167,6 +167,10 @@ pub(crate) struct Ports {
     pub(crate) clone_cost: Mutex<CloneCost>,
     /// Asks the collector to write its hashes to the log.
     pub(crate) must_log_all_hashes: Flag,
+    /// Set while another program may take over. A reply then waits for the commit of its hash.
+    pub(crate) commits_hashes_first: Flag,
+    /// Set once the run's threads are told to stop.
+    pub(crate) is_ending: Flag,
     /// The number of calls and ticks that the collector has seen in this run.
     pub(crate) calls_and_ticks: Number,
     pub(crate) output_count: Number,
@@ -240,6 +244,8 @@ impl Ports {
             moves_states_into_snapshot: Flag::default(),
             clone_cost: Mutex::default(),
             must_log_all_hashes: Flag::default(),
+            commits_hashes_first: Flag::default(),
+            is_ending: Flag::default(),
             calls_and_ticks: Number::default(),
             output_count: Number::default(),
             first_mismatch: Number::new(Sequence::MAX),

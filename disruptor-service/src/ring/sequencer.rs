@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use disruptor_journal::{BoxError, Sequence};
+use disruptor_journal::Sequence;
 
 use super::ports::Ports;
 use crate::base::declaration::Declaration;
@@ -20,7 +20,8 @@ use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
 use crate::handler::isolation::Guard;
 use crate::sessions::Change;
-use crate::stored::codec::ignored_field;
+use crate::stored::codec::rewrite_input;
+use crate::stored::contract::FieldCheck;
 use crate::stored::cursor::{Cursor, check_version};
 use crate::stored::entry::{ChannelEntry, Entry, Origin, SessionEntry};
 use crate::stored::manifest::UNRECORDED;
@@ -35,9 +36,8 @@ pub(crate) struct Sequencer<D: Declaration> {
     /// The entries below this sequence were handled before, as a stored output or a snapshot shows, or by the
     /// live run. They get `Header::CHECKED` too.
     pub(crate) handled_below: Sequence,
-    /// True if the log may hold a later build's inputs, because the newest input type in the history
-    /// [differs](crate::stored::contract::History::newest_input_differs_from) from this build's.
-    pub(crate) checks_for_unknown_fields: bool,
+    /// Present if the log may hold inputs with fields that this build would ignore.
+    pub(crate) field_check: Option<FieldCheck>,
     /// The highest version that this build implements.
     max_version: u32,
     /// The skipped inputs, in ascending order.
@@ -75,7 +75,7 @@ impl<D: Declaration> Sequencer<D> {
             strict_from: UNRECORDED,
             checked_by_leader: 0..0,
             handled_below: 0,
-            checks_for_unknown_fields: false,
+            field_check: None,
             max_version,
             skipped,
             blank_event: D::event(),
@@ -305,11 +305,11 @@ impl<D: Declaration> Sequencer<D> {
             // The event still has data from the slot's previous call. Clear it, so that a replay gives the
             // same result even if this call lands in another slot.
             D::reset(event, &self.blank_event);
-            // After a rollback to an older build, the log may hold inputs with fields that this build would
-            // drop. Only a replay meets them, so a live leader needn't check.
-            let may_be_from_later_build = self.checks_for_unknown_fields && !self.ports.is_live.get();
-            if may_be_from_later_build {
-                reject_unknown_fields::<D>(input)?;
+            // A live leader has written its inputs itself.
+            if let Some(check) = &self.field_check
+                && !self.ports.is_live.get()
+            {
+                check.run(input, rewrite_input::<D>)?;
             }
             D::decode_input(event, input)
         });
@@ -362,17 +362,6 @@ impl<D: Declaration> Sequencer<D> {
             Entry::Call { caller: caller @ Some(_), .. } => self.record_identity(caller, None, None),
             _ => 0,
         }
-    }
-}
-
-/// Fails if an input has a field that this build doesn't know, because a replay would lose its value.
-#[cold]
-fn reject_unknown_fields<D: Declaration>(input: &[u8]) -> Result<(), BoxError> {
-    match ignored_field::<D>(input) {
-        Some(field) => {
-            Err(format!("this build would ignore `{field}`, which a later build has added").into())
-        }
-        None => Ok(()),
     }
 }
 

@@ -3,6 +3,7 @@
 //! A *run* lasts from a recovery to the next failure or stop. A service's *isolation* lets its server trace a
 //! crash of the process to a handler, and keep that handler from running again.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use super::lease::Lease;
@@ -22,6 +23,8 @@ pub(crate) struct Signals {
     pub(crate) are_grace_periods_paused: Flag,
     /// True while a server is about to start the service for the first time.
     pub(crate) is_about_to_start: Flag,
+    /// The fingerprint that each worker's initial state had in the first run, by the stage and the worker.
+    pub(crate) initial_states: Mutex<HashMap<(usize, usize), u64>>,
     pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
 }
 

@@ -4,6 +4,7 @@
 //! every replica. It is too late for a skip once a reply, an output or an effect depends on that entry. A
 //! *run* lasts from a recovery of the service until a failure or a stop.
 
+use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 
 use super::shared::{Shared, Streams};
@@ -11,6 +12,8 @@ use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::sync::lock;
 use crate::snapshot::read_newest_snapshot_end;
+use crate::stored::answered::Answered;
+use crate::stored::builds::Builds;
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::position_name;
 use crate::stored::entry::{ChannelEntry, Entry};
@@ -75,7 +78,11 @@ pub(super) fn is_handled<D: Declaration>(
     // skipped it. So the outputs count only if this process has never skipped it, not even temporarily.
     let was_skipped = lock(&shared.current).ever_skipped.contains(&sequence);
     let is_shown_by_outputs = outputs_reach_entry && !was_skipped;
-    Ok(is_shown_by_outputs || sequence < read_newest_snapshot_end(log)? || is_handled_in_log(log, sequence)?)
+    let is_answered_here = answered_in(log).is_some_and(|answered| sequence < answered.to);
+    Ok(is_shown_by_outputs
+        || is_answered_here
+        || sequence < read_newest_snapshot_end(log)?
+        || is_handled_in_log(log, sequence)?)
 }
 
 /// Returns the reason why the input with this sequence must not be skipped: an effect has acted on it, or an
@@ -91,7 +98,57 @@ pub(crate) fn skip_obstacle<D: Declaration>(
     if is_handled(shared, streams, sequence)? {
         return Ok(Some(format!("an earlier run has answered call {sequence}")));
     }
+    if may_be_answered_elsewhere(&streams.log, shared.build.program)? {
+        return Ok(Some(format!("another build has led last, and may have answered call {sequence}")));
+    }
     Ok(None)
+}
+
+/// Returns how far this server has answered, unless the log has become shorter than that.
+fn answered_in(log: &Stream) -> Option<Answered> {
+    Answered::load(log).filter(|answered| answered.to <= log.next_sequence())
+}
+
+/// Whether another server may have answered a call at which this program fails, although the log has no hash
+/// of it. The same program would have failed too, and a leader that knew of this one has logged its hashes first.
+fn may_be_answered_elsewhere(log: &Stream, program: u32) -> Result<bool, Failure> {
+    let builds = Builds::load(log)?;
+    if !log.has_quorum() || builds.leader.is_none() || builds.programs().any(|known| known == program) {
+        return Ok(false);
+    }
+    // This server was the last leader if nobody has logged the hashes of later entries.
+    let own = answered_in(log).filter(|answered| answered.is_complete);
+    own.map_or(Ok(true), |answered| is_handled_in_log(log, answered.to))
+}
+
+/// Fails if a machine has stopped with answered calls whose results nobody has recorded, and another program
+/// would now replay them. A replicated service can't wait for the right program, because any voter may lead.
+pub(super) fn check_answers_are_known(
+    log: &Stream,
+    program: u32,
+    builds: &Builds,
+    answered: Option<Answered>,
+    decisions: &Decisions,
+) -> Result<(), Failure> {
+    let Some(answered) = answered.filter(|it| !it.is_complete) else { return Ok(()) };
+    if log.has_quorum() || builds.programs().any(|known| known == program) {
+        return Ok(());
+    }
+    let mut last_call = None;
+    log.find(answered.to.max(decisions.accepted_below), |sequence, entry| {
+        if matches!(entry, Entry::Call { .. }) {
+            last_call = Some(sequence);
+        }
+        false
+    })?;
+    match last_call {
+        Some(sequence) if !is_handled_in_log(log, sequence)? => {
+            let reason = "the machine has stopped before the results of the last calls were recorded, so this \
+                          build's results may differ from the answers of the previous one";
+            Err(Failure::new(FailureKind::Diverged, reason).at(sequence))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks that `force_skip` may skip the input at `sequence`. The input must be in the log, and the stages

@@ -228,7 +228,7 @@ fn note_earlier_answer<D: Declaration>(
         && let Some(sequence) = failure.sequence
     {
         // An answered input can't be skipped, because its caller may rely on the reply.
-        failure.is_answered = checks::is_handled(shared, streams, sequence) == Ok(true);
+        failure.is_answered = matches!(checks::skip_obstacle(shared, streams, sequence), Ok(Some(_)));
     }
 }
 

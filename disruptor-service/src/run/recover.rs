@@ -24,6 +24,7 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::HostWork;
 use disruptor_pipeline::Monitor;
 
+use super::checks::check_answers_are_known;
 use super::effects;
 use super::feeder::{Feeder, Replicate};
 use super::live::{Preconditions, Run};
@@ -50,6 +51,9 @@ use crate::sessions::Sessions;
 use crate::snapshot::{CloneCost, Sample, Saved, Snapshot, Store};
 use crate::stages::collector::Setup;
 use crate::stages::wiring::{Feed, Launched, Wiring};
+use crate::stored::answered::{Answered, AnsweredFile};
+use crate::stored::builds::Builds;
+use crate::stored::contract::INPUT;
 use crate::stored::cursor::Cursor;
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::origin_of;
@@ -209,8 +213,8 @@ struct Recovery<'a, D: Declaration> {
     /// See [`Watch::planned_for_log_end`].
     planned_for_log_end: Option<Sequence>,
     resharded: Vec<String>,
-    /// See [`Sequencer::checks_for_unknown_fields`].
-    may_have_later_inputs: bool,
+    builds: Builds,
+    answered: Option<Answered>,
     /// The samples of the newest snapshot, and why a snapshot was left out.
     samples: Vec<Sample>,
     snapshot_problem: Option<String>,
@@ -241,6 +245,10 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let Plan { manifest, snapshot, snapshot_bytes, resharded, needs_snapshot } =
             judge(D::STAGES, &shared.config, found, leads)?;
 
+        let builds = Builds::load(log)?;
+        let answered = Answered::load(log);
+        check_answers_are_known(log, shared.build.program, &builds, answered, &decisions)?;
+
         let (cursor, produced) = match &snapshot {
             Some(snapshot) => (snapshot.cursor, snapshot.produced),
             None => (Cursor::START, Produced::NONE),
@@ -256,8 +264,6 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         // A change such as a new stage takes effect at the end of the log, and only a leader knows that end.
         // If the end has moved by the time the run goes live, the change must be planned again.
         let planned_for_log_end = if leads { Some(log_end) } else { None };
-        // True if the log may hold inputs of a later build, as after a rollback.
-        let may_have_later_inputs = manifest.schemas.newest_input_differs_from(&shared.config.contract);
         let recovery = Self {
             shared,
             log,
@@ -271,7 +277,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             manifest_version,
             planned_for_log_end,
             resharded,
-            may_have_later_inputs,
+            builds,
+            answered,
             samples,
             snapshot_problem,
             preconditions,
@@ -375,6 +382,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         Setup {
             gate: Arc::clone(&self.shared.gate),
             first: self.cursor.next,
+            time: self.cursor.time,
             replies,
             clients,
             reply_window: retry_window + lookup_margin,
@@ -384,6 +392,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             max_entry_bytes: self.log.max_event_bytes(),
             replays_from: self.manifest.replays_from,
             max_backlog: self.shared.config.max_backlog,
+            answered: self.answered.filter(|it| it.to > self.decisions.accepted_below),
+            answered_file: AnsweredFile::new(self.log),
         }
     }
 
@@ -405,6 +415,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             resharded: self.resharded.clone(),
             decisions: self.decisions.clone(),
             limits: self.limits(),
+            // Until all voters have had another build, no call has set a field that this one lacks.
+            checks_fields: self.builds.common.as_ref() != Some(&self.shared.build),
         };
         let mut wiring = Wiring::new(Arc::clone(ports), basis, states, config);
         wiring.collector = Some(collector);
@@ -423,6 +435,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             monitor,
             feeder_interrupt: consumer.stopper(),
             requests: Mutex::default(),
+            builds: Mutex::new(self.builds.clone()),
             watch: Mutex::new(self.watch()),
         })
     }
@@ -485,7 +498,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let skipped = self.decisions.skipped_inputs();
         let mut sequencer = Sequencer::new(self.cursor, inherited, config.version, skipped, ports);
         sequencer.handled_below = self.preconditions.handled_below;
-        sequencer.checks_for_unknown_fields = self.may_have_later_inputs;
+        sequencer.field_check = self.manifest.shapes.field_check(&config.contract, INPUT, INPUT);
         sequencer
     }
 

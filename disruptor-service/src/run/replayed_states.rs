@@ -154,7 +154,14 @@ impl Replayer {
         let manifest = lock(&target.handle.watch).planned.clone();
         let decisions = self.decisions.clone();
         // `resharded` is empty, because `snapshot` has the states exactly as the live workers had them.
-        let basis = Basis { first, manifest, resharded: Vec::new(), decisions, limits: self.limits };
+        let basis = Basis {
+            first,
+            manifest,
+            resharded: Vec::new(),
+            decisions,
+            limits: self.limits,
+            checks_fields: false,
+        };
         let recipe = lock(&target.shared.recipe);
         Machine::repeating(&recipe, &target.shared.config, snapshot, basis, target.next)
     }

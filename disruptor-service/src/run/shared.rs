@@ -5,7 +5,7 @@
 //! share with the service's threads. A *marker* is a slot that passes through the ring without an entry in
 //! the log.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -26,6 +26,8 @@ use crate::ring::placement::Placement;
 use crate::ring::ports::Ports;
 use crate::ring::signals::Signals;
 use crate::stages::wiring::Recipe;
+use crate::stored::builds::{Build, Builds};
+use crate::stored::contract::{Codec, INPUT};
 use crate::stored::manifest::Manifest;
 
 /// How long one wait for the replication of notes takes, and the pause before the next.
@@ -34,6 +36,9 @@ const NOTES_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) struct Shared<D: Declaration> {
     pub(crate) config: Config,
+    pub(crate) build: Build,
+    pub(crate) input_codec: Codec,
+    pub(crate) voters: Mutex<Voters>,
     pub(crate) recipe: Mutex<Recipe<D>>,
     pub(crate) gate: Arc<Gate<D::Reply>>,
     pub(crate) signals: Arc<Signals>,
@@ -42,6 +47,17 @@ pub(crate) struct Shared<D: Declaration> {
     pub(crate) current: Mutex<Current>,
     /// Present once the service is connected to others.
     pub(crate) route: Mutex<Option<Route>>,
+}
+
+/// What the server has told about the voters of a replicated service.
+#[derive(Default)]
+pub(crate) struct Voters {
+    pub(crate) own_name: String,
+    /// Empty until the server knows them.
+    pub(crate) names: Vec<String>,
+    /// The builds that voters have told this leader, and that it hasn't recorded yet.
+    pub(crate) told: BTreeMap<String, Build>,
+    pub(crate) has_news: bool,
 }
 
 /// The log and the output stream.
@@ -104,6 +120,7 @@ pub(crate) struct RunHandle {
     pub(crate) feeder_interrupt: Stopper,
     pub(crate) requests: Mutex<Requests>,
     pub(crate) watch: Mutex<Watch>,
+    pub(crate) builds: Mutex<Builds>,
     /// For each effect, since when it has been at its position. It is `None` unless the effect has work.
     pub(crate) stalls: Mutex<Vec<Option<Stall>>>,
 }
@@ -153,8 +170,12 @@ impl<D: Declaration> Shared<D> {
     pub(crate) fn new(config: Config, recipe: Recipe<D>) -> Self {
         let skips = config.skips.clone();
         let accepted_divergences = config.accepted_divergences.clone();
-        let status = Status { build_version: config.version, ..Status::default() };
+        let build = Build::new::<D>(config.version, &config.contract);
+        let status = Status { build_version: config.version, build: build.status(), ..Status::default() };
         Self {
+            build,
+            input_codec: config.contract.codec(INPUT).unwrap_or(Codec::OWN),
+            voters: Mutex::default(),
             placement: Mutex::new(config.placement.clone()),
             config,
             recipe: Mutex::new(recipe),
@@ -199,7 +220,13 @@ impl<D: Declaration> Shared<D> {
         status.leads = self.signals.leads.get();
         status.processed = self.gate.processed();
         status.committed = current.streams.as_ref().map_or(status.processed, |it| it.log.committed());
+        status.voters.clear();
         let Some(run) = &current.run else { return status };
+        let builds = lock(&run.builds);
+        status
+            .voters
+            .extend(builds.voters.iter().map(|(name, it)| (name.clone(), it.as_ref().map(Build::status))));
+        drop(builds);
         let ports = &run.ports;
         status.version = ports.version.get() as u32;
         status.timers = ports.timer_count();

@@ -428,7 +428,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         pause: Duration,
         occasion: &Occasion,
     ) -> Result<Option<SnapshotStatus>, Failure> {
-        let hash_entry = SnapshotHash { next: snapshot.cursor.next, build: self.shared.config.version, hash };
+        let hash_entry = SnapshotHash { next: snapshot.cursor.next, build: self.shared.build.id, hash };
         if !occasion.is_live_leader {
             self.compare_with_leader(hash_entry);
             self.clear_problem_if_new(snapshot.cursor.next);

@@ -31,6 +31,7 @@ const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
     // This thread starts with each `attach`, and another replica may have led while the service was detached.
     lock(&shared.current).sole_leader_from = None;
+    lock(&shared.voters).told.clear();
     run_until_stopped(shared, streams);
     // If stages run in other processes, the last run may have left their shared-memory ring behind.
     #[cfg(all(feature = "processes", target_os = "linux"))]

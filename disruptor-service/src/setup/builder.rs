@@ -20,6 +20,7 @@ use crate::run::shared::Shared;
 use crate::service::Service;
 use crate::snapshot::first_output;
 use crate::stages::wiring::Recipe;
+use crate::stored::contract::{Codecs, Contract};
 
 /// A service that hasn't started yet. To get one, call `service()` on a declared struct.
 #[must_use = "a service does nothing until you call `start`"]
@@ -32,8 +33,9 @@ pub struct Builder<D: Declaration> {
 
 impl<D: Declaration> Builder<D> {
     #[doc(hidden)]
-    pub fn new(recipe: Recipe<D>) -> Self {
-        Self { recipe, config: Config::default(), log: Options::new(), outputs: Options::new() }
+    pub fn new(recipe: Recipe<D>, codecs: Codecs) -> Self {
+        let config = Config { contract: Contract::of::<D>(codecs), ..Config::default() };
+        Self { recipe, config, log: Options::new(), outputs: Options::new() }
     }
 
     /// Takes a snapshot after this many calls. The default is 10 million.

@@ -25,7 +25,8 @@ use crate::stored::codec;
 /// | `crash N` | the leader restarts from the last snapshot, and repeats the effects of up to `N` entries |
 /// | `follow` | the standby catches up |
 /// | `failover N` | the standby takes over. Its clock is `N` milliseconds behind, and a new standby joins |
-/// | `upgrade` | the log switches to the next version, if the build has one |
+/// | `deploy` | a replica with [the old build](super::Simulation::upgrade_from) restarts with the new one |
+/// | `upgrade` | the log switches to the next version, if all replicas have it |
 /// | `service NAME` | the following steps concern this one of [several services](super::Simulation::with) |
 /// | `deliver TARGET` | the service brings a batch of messages to its target, and gets the answer |
 /// | `lose TARGET` | the target gets the batch, but its answer is lost |
@@ -51,6 +52,7 @@ pub(super) enum Step {
     Crash(u64),
     Follow,
     Failover(u64),
+    Deploy,
     Upgrade,
     Service(String),
     Send(String, Fate),
@@ -169,6 +171,7 @@ impl fmt::Display for Case {
             Step::Crash(entries) => writeln!(f, "crash {entries}"),
             Step::Follow => writeln!(f, "follow"),
             Step::Failover(millis) => writeln!(f, "failover {millis}"),
+            Step::Deploy => writeln!(f, "deploy"),
             Step::Upgrade => writeln!(f, "upgrade"),
             Step::Service(name) => writeln!(f, "service {name}"),
             Step::Send(target, Fate::Delivered) => writeln!(f, "deliver {target}"),
@@ -224,6 +227,7 @@ fn parse_step(line: &str) -> Option<Step> {
         ("arrive", batches_ago) => Step::Arrive(batches_ago.parse().ok()?),
         ("snapshot", "") => Step::Snapshot,
         ("follow", "") => Step::Follow,
+        ("deploy", "") => Step::Deploy,
         ("upgrade", "") => Step::Upgrade,
         ("pause", "") => Step::Pause,
         ("clock", "") => Step::Clock,

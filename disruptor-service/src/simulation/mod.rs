@@ -6,6 +6,7 @@
 // | `network` | runs a case on several services, and carries their messages |
 // | `world` | runs the steps of one service |
 // | `replica`, `view`, `clients` | its replicas, what an invariant sees of them, and its clients |
+// | `upgrade` | replicas of an earlier build |
 // | `clock`, `process` | the slow checks, for the real clock and for state in a `static` |
 
 mod case;
@@ -16,6 +17,7 @@ mod process;
 mod random;
 mod replica;
 mod shrink;
+mod upgrade;
 mod view;
 mod world;
 
@@ -27,6 +29,7 @@ use case::Step;
 use network::{Member, Network, SettledCondition};
 use process::SecondProcess;
 use replica::{Checks, Found};
+use upgrade::OldBuild;
 use world::{Simulated, World};
 
 use crate::base::declaration::{Declaration, InputType, Keeps, Target};
@@ -97,6 +100,8 @@ pub struct Report {
     pub messages: u64,
     /// The number of messages that services have received from each other.
     pub delivered: u64,
+    /// The number of calls that were refused because a replica had [the old build](Simulation::upgrade_from).
+    pub refused: u64,
 }
 
 /// The kinds of fault that a simulation finds.
@@ -115,6 +120,8 @@ pub enum Fault {
     Encoding,
     /// A session didn't close exactly once, or a client or a service didn't get exactly its own messages.
     Delivery,
+    /// [The old build](Simulation::upgrade_from) has other results than the new one.
+    Upgrade,
 }
 
 /// A fault, and the shortest known case that reproduces it. Print it with `{}`.
@@ -138,9 +145,8 @@ impl<D: Declaration> Simulation<D> {
         service: impl Fn() -> Builder<D> + 'static,
         generate: impl FnMut(&mut Random) -> D::Input + 'static,
     ) -> Self {
-        let checks = Checks { service: Box::new(service), invariants: Vec::new(), queries: Vec::new() };
         Self {
-            checks,
+            checks: Checks::new(service),
             generate_input: Box::new(generate),
             seeds: 0..50,
             steps: 200,
@@ -162,6 +168,14 @@ impl<D: Declaration> Simulation<D> {
     /// Sets the number of steps in a case. About 70 % of the steps are calls. The default is 200.
     pub fn steps(self, steps: usize) -> Self {
         Self { steps, ..self }
+    }
+
+    /// Rehearses a rolling upgrade. The leader and the standby begin with the build `old`, and get this
+    /// simulation's build one after the other, between crashes and failovers. Until both have it, calls that the
+    /// old build can't read are refused, as in a cluster. Both builds must give the same results.
+    pub fn upgrade_from<Old: Declaration>(mut self, old: impl Fn() -> Builder<Old> + 'static) -> Self {
+        self.checks.old = Some(OldBuild::new(&(self.checks.service)(), old));
+        self
     }
 
     /// Adds a client for each of these callers. The clients make the calls, and come and go.
@@ -393,7 +407,13 @@ impl<D: Declaration> Member for Simulation<D> {
         if has_sessions && self.callers.is_empty() {
             self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
         }
-        let Case(random_steps) = Case::generate::<D>(random, steps, &self.callers, &mut self.generate_input)?;
+        let Case(mut random_steps) =
+            Case::generate::<D>(random, steps, &self.callers, &mut self.generate_input)?;
+        if self.checks.old.is_some() {
+            let third = random_steps.len() / 3;
+            random_steps.splice(2 * third..2 * third, [Step::Deploy, Step::Upgrade]);
+            random_steps.insert(third, Step::Deploy);
+        }
         Ok(Case([initial_upgrades(seed, config.version), random_steps].concat()))
     }
 

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use disruptor_journal::Sequence;
 
+use super::upgrade::{AnyMachine, OldBuild};
 use super::{Fault, View};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
@@ -37,6 +38,7 @@ pub(super) struct Checks<D: Declaration> {
     pub(super) invariants: Vec<Named<Invariant<D>>>,
     /// Each describes the state as a text, which must be equal on all replicas.
     pub(super) queries: Vec<Named<Query<D>>>,
+    pub(super) old: Option<OldBuild>,
 }
 
 /// A fault that the simulation has found in the service, and its description for the user.
@@ -133,35 +135,48 @@ impl Source for Stored<'_> {
     }
 }
 
-pub(super) struct Replica<D: Declaration> {
-    pub(super) machine: Machine<D>,
+pub(super) struct Replica<M: ?Sized> {
     /// The end sequence of the snapshot from which this replica started.
-    restored_at: Option<Sequence>,
+    pub(super) restored_at: Option<Sequence>,
+    /// Whether it runs the build from which the simulation upgrades.
+    pub(super) is_old: bool,
+    pub(super) machine: M,
 }
 
+type Started<D> = Result<Replica<Machine<D>>, Found>;
+
 impl<D: Declaration> Checks<D> {
+    pub(super) fn new(service: impl Fn() -> Builder<D> + 'static) -> Self {
+        Self { service: Box::new(service), invariants: Vec::new(), queries: Vec::new(), old: None }
+    }
+
     /// Starts a replica as a real start would, with the builder's settings and limits.
-    pub(super) fn start(&self, disk: &Disk, snapshot: Option<&[u8]>) -> Result<Replica<D>, Found> {
+    pub(super) fn start(&self, disk: &Disk, snapshot: Option<&[u8]>) -> Started<D> {
         self.start_shifted(disk, snapshot, 0)
     }
 
     /// Starts a replica for a log whose times are all moved by `shift` nanoseconds.
-    pub(super) fn start_shifted(
+    pub(super) fn start_shifted(&self, disk: &Disk, snapshot: Option<&[u8]>, shift: i64) -> Started<D> {
+        self.start_with(disk, snapshot, shift, self.old.is_some())
+    }
+
+    /// Unless it `checks_types`, the start ignores the recorded types, which saves time.
+    pub(super) fn start_with(
         &self,
         disk: &Disk,
         snapshot: Option<&[u8]>,
         shift: i64,
-    ) -> Result<Replica<D>, Found> {
+        checks_types: bool,
+    ) -> Started<D> {
         let mut service = (self.service)();
         // An entry's time seeds its random numbers. This undoes the shift for them, so they stay the same.
         service.config.random_shift_nanos = shift;
         // Load the snapshot even if the user's builder calls `ignore_snapshots`. That setting is meant for
         // one start, and later starts need working snapshots.
         service.config.ignores_snapshots = false;
-        // Skip the contract, which describes the service's types for comparison with other builds. All
-        // simulated replicas have the same types, and describing them would more than double the time of a
-        // start.
-        service.config.contract.parts.clear();
+        if !checks_types {
+            service.config.contract.parts.clear();
+        }
         // No operator has decided to skip a call, or to accept a divergence.
         let decisions = Decisions::default();
         // As in a real recovery, read the manifest and the snapshot, and decide if this build may use them.
@@ -173,7 +188,7 @@ impl<D: Declaration> Checks<D> {
         let restored_at = plan.snapshot.as_ref().map(|snapshot| snapshot.cursor.next);
         let limits = Limits::new(service.log.max_event_bytes(), service.outputs.max_event_bytes());
         let machine = Machine::new(&service.recipe, &service.config, plan, decisions, limits)?;
-        Ok(Replica { machine, restored_at })
+        Ok(Replica { machine, restored_at, is_old: false })
     }
 
     /// Fails at the first of the user's invariants that is false or panics. `when` is the word before the
@@ -211,7 +226,7 @@ impl<D: Declaration> Checks<D> {
     }
 }
 
-impl<D: Declaration> Replica<D> {
+impl<M: AnyMachine + ?Sized> Replica<M> {
     /// Applies the log up to `end`, and compares the results with those of the reference.
     pub(super) fn apply_until(&mut self, log: &[Logged], end: Sequence) -> Result<(), Found> {
         for sequence in self.machine.next_sequence()..end {
@@ -260,6 +275,11 @@ impl<D: Declaration> Replica<D> {
     /// Guesses why this replica differs from the reference, by whether it has started from a snapshot.
     fn diagnose(&self) -> Diagnosis {
         match self.restored_at {
+            _ if self.is_old => Diagnosis {
+                fault: Fault::Upgrade,
+                replica: "a replica with the old build".to_owned(),
+                causes: "The new build must give the old results until `context.version()` changes.",
+            },
             Some(next) => Diagnosis {
                 fault: Fault::LostState,
                 replica: format!(

@@ -8,6 +8,7 @@
 //! Any other timer is *plain*, and is fired by the next entry, or by a *tick*, an entry that only advances
 //! the time. A *follow-up* is a call that an effect makes to its own service.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use super::case::Step;
 use super::clients::{Clients, Connection};
 use super::process::SecondProcess;
 use super::replica::{Checks, Disk, Found, Logged, Replica, Written};
+use super::upgrade::{AnyMachine, AnyReplica, OldBuild};
 use super::{Fault, Report, View, clock};
 use crate::base::declaration::Declaration;
 use crate::base::identity::Caller;
@@ -61,9 +63,11 @@ pub(super) struct World<'a, D: Declaration> {
     reference: Machine<D>,
     /// A second replica that never stops. It applies each entry right after the reference, so that
     /// nondeterminism isn't mistaken for a snapshot bug.
-    twin: Replica<D>,
-    leader: Replica<D>,
-    standby: Replica<D>,
+    twin: Replica<Machine<D>>,
+    leader: AnyReplica,
+    standby: AnyReplica,
+    /// Whether the stored manifest is that of the old build.
+    has_old_manifest: bool,
     last_snapshot: Option<Vec<u8>>,
     /// The leader has definitely run the effects of all entries below this sequence.
     effects_done_below: Sequence,
@@ -85,18 +89,20 @@ impl<'a, D: Declaration> World<'a, D> {
         let mut disk = Disk::default();
         let service = (checks.service)();
         // The leader starts first, on an empty disk. Its manifest is then stored for the other replicas.
-        let leader = checks.start(&disk, None)?;
+        let is_old = checks.old.is_some();
+        let leader = start(checks, is_old, &disk, None)?;
         // Let the leader run its effects, and decide when sessions close.
         leader.machine.lead();
         lock(leader.machine.sessions()).lead(START_NANOS, service.config.grace_nanos());
-        disk.manifest = Some(leader.machine.manifest.encode());
+        disk.manifest = Some(leader.machine.manifest().encode());
         Ok(Self {
             checks,
             second_process,
             reference: checks.start(&disk, None)?.machine,
             twin: checks.start(&disk, None)?,
             leader,
-            standby: checks.start(&disk, None)?,
+            standby: start(checks, is_old, &disk, None)?,
+            has_old_manifest: is_old,
             disk,
             last_snapshot: None,
             effects_done_below: 0,
@@ -137,7 +143,8 @@ impl<'a, D: Declaration> World<'a, D> {
             Step::Crash(entries_to_repeat) => self.crash_leader(*entries_to_repeat, report)?,
             Step::Follow => self.catch_up_standby()?,
             Step::Failover(millis) => self.fail_over(nanos(millis), report)?,
-            Step::Upgrade if self.version < self.max_version => {
+            Step::Deploy => self.deploy(report)?,
+            Step::Upgrade if self.version < self.old_build().map_or(self.max_version, |old| old.version) => {
                 self.version += 1;
                 self.append(Written::Other(Entry::Version(self.version)), self.clock)?;
             }
@@ -159,8 +166,30 @@ impl<'a, D: Declaration> World<'a, D> {
         self.log_follow_ups(report)
     }
 
+    /// Returns the old build, while a replica runs it.
+    fn old_build(&self) -> Option<&'a OldBuild> {
+        self.checks.old.as_ref().filter(|_| self.leader.is_old || self.standby.is_old)
+    }
+
+    /// Restarts one replica of the old build with the new one. A leader first hands over.
+    fn deploy(&mut self, report: &mut Report) -> Result<(), Found> {
+        if self.leader.is_old && !self.standby.is_old {
+            self.fail_over(0, report)?;
+        }
+        if self.standby.is_old {
+            report.restarts += 1;
+            self.standby = self.start_from_snapshot(false)?;
+        }
+        Ok(())
+    }
+
     /// Logs a call of the current client, after the scheduled calls that are due.
     fn call(&mut self, input: &[u8], report: &mut Report) -> Result<(), Found> {
+        let readers = self.old_build().and_then(|old| old.readers.as_ref());
+        let Ok(input) = readers.map_or(Ok(input.into()), |readers| readers.admit(input)) else {
+            report.refused += 1;
+            return Ok(());
+        };
         report.calls += 1;
         self.clock = self.clock.saturating_add(CALL_NANOS);
         let max = self.max_input_bytes;
@@ -238,7 +267,7 @@ impl<'a, D: Declaration> World<'a, D> {
     /// may run again.
     fn crash_leader(&mut self, entries_to_repeat: u64, report: &mut Report) -> Result<(), Found> {
         report.restarts += 1;
-        self.leader = self.start_from_snapshot()?;
+        self.leader = self.start_from_snapshot(self.leader.is_old)?;
         let effects_done_below = self.log_end().saturating_sub_unsigned(entries_to_repeat);
         self.take_over(effects_done_below)
     }
@@ -248,7 +277,7 @@ impl<'a, D: Declaration> World<'a, D> {
     fn fail_over(&mut self, behind_nanos: u64, report: &mut Report) -> Result<(), Found> {
         report.failovers += 1;
         report.restarts += 1;
-        let new_standby = self.start_from_snapshot()?;
+        let new_standby = self.start_from_snapshot(self.leader.is_old)?;
         let old_standby = std::mem::replace(&mut self.standby, new_standby);
         self.leader = old_standby;
         self.clock = self.clock.saturating_sub(behind_nanos);
@@ -370,10 +399,12 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Starts a replica from the last snapshot, and checks the invariants on its state. The replica hasn't
     /// applied the entries after the snapshot yet.
-    fn start_from_snapshot(&self) -> Result<Replica<D>, Found> {
-        let mut replica = self.checks.start(&self.disk, self.last_snapshot.as_deref())?;
-        let view = View { machine: &mut replica.machine, call: None, results: &Results::default() };
-        self.checks.check_invariants(view, "after a restart from the snapshot at")?;
+    fn start_from_snapshot(&self, is_old: bool) -> Result<AnyReplica, Found> {
+        let mut replica = start(self.checks, is_old, &self.disk, self.last_snapshot.as_deref())?;
+        if let Some(machine) = (&mut replica.machine as &mut dyn Any).downcast_mut().filter(|_| !is_old) {
+            let view = View { machine, call: None, results: &Results::default() };
+            self.checks.check_invariants(view, "after a restart from the snapshot at")?;
+        }
         Ok(replica)
     }
 
@@ -381,6 +412,13 @@ impl<'a, D: Declaration> World<'a, D> {
     /// had run the effects of at least the entries below `effects_done_below`.
     fn take_over(&mut self, effects_done_below: Sequence) -> Result<(), Found> {
         self.effects_done_below = self.effects_done_below.max(effects_done_below);
+        if self.has_old_manifest && !self.leader.is_old {
+            // The new build's changes take effect where it first leads, and the standby must fit them.
+            self.has_old_manifest = false;
+            self.leader = self.start_from_snapshot(false)?;
+            self.disk.manifest = Some(self.leader.machine.manifest().encode());
+            self.standby = self.start_from_snapshot(self.standby.is_old)?;
+        }
         // A replica runs effects only after `lead`. So first apply the entries whose effects are done, and
         // call `lead` only before the rest.
         self.leader.apply_until(&self.disk.log, self.effects_done_below)?;
@@ -439,14 +477,29 @@ impl<'a, D: Declaration> World<'a, D> {
     fn compare_states(&mut self) -> Result<(), Found> {
         let expected = self.checks.labeled_values(&mut self.reference)?;
         let sequence = self.log_end() - 1;
-        for replica in [&mut self.twin, &mut self.leader] {
-            let observed = self.checks.labeled_values(&mut replica.machine)?;
+        // After an upgrade, the leader's state may lack what only the new build keeps.
+        let leader = self.checks.old.is_none().then_some(&mut *self.leader);
+        for replica in [&mut self.twin as &mut Replica<dyn AnyMachine>].into_iter().chain(leader) {
+            let machine = (&mut replica.machine as &mut dyn Any).downcast_mut().expect("it runs this build");
+            let observed = self.checks.labeled_values(machine)?;
             let difference = expected.iter().zip(&observed).find(|(one, other)| one != other);
             if let Some(((label, expected), (_, found))) = difference {
                 return Err(replica.describe_difference(label, sequence, expected, found));
             }
         }
         Ok(())
+    }
+}
+
+fn start<D: Declaration>(
+    checks: &Checks<D>,
+    is_old: bool,
+    disk: &Disk,
+    snapshot: Option<&[u8]>,
+) -> Result<AnyReplica, Found> {
+    match &checks.old {
+        Some(old) if is_old => (old.start)(disk, snapshot),
+        _ => Ok(Box::new(checks.start(disk, snapshot)?)),
     }
 }
 
@@ -533,7 +586,7 @@ impl<D: Declaration> Simulated for World<'_, D> {
         // `entries` has two special results:
         // - no entries, if the batch doesn't begin at `accepted_until`, as with a repeated batch
         // - an error, if the batch's first message is too large or can't be decoded
-        let entries = batch.entries::<D>(sender.as_str(), accepted_until, max_bytes);
+        let entries = batch.entries::<D>(sender.as_str(), accepted_until, max_bytes, |_| Ok(()));
         let refused =
             |reason| Found(Fault::Encoding, format!("A channel from `{}` is stuck: {reason}", sender.name()));
         for entry in entries.map_err(refused)? {

@@ -18,8 +18,9 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
+use disruptor_engine::{CommitError, Receipt};
 use disruptor_journal::{EncodeBuffer, Sequence};
 use disruptor_pipeline::HandlerResult;
 
@@ -37,17 +38,24 @@ use crate::calls::gate::Gate;
 use crate::calls::pending::{Answer, Outcome};
 use crate::ring::parts::Part;
 use crate::ring::ports::Ports;
+use crate::stored::answered::{Answered, AnsweredFile};
 use crate::stored::codec::{encode_and_check_reply, encode_reply};
 use crate::stored::entry::{Entry, Record};
 use crate::stored::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
 use crate::stored::outputs::{Output, OutputWriter, Recipient};
 use crate::stored::replies::Replies;
 
+/// How often a collector that waits for a commit checks whether its run is ending, and how long it then waits.
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const LAST_COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
+
 /// What a collector starts with.
 pub(crate) struct Setup<R> {
     pub(crate) gate: Arc<Gate<R>>,
     /// The first sequence that the run reads.
     pub(crate) first: Sequence,
+    /// The log's time there.
+    pub(crate) time: u64,
     pub(crate) replies: Replies,
     pub(crate) clients: Clients<R>,
     /// A reply is stored until this many later entries have been processed.
@@ -64,6 +72,9 @@ pub(crate) struct Setup<R> {
     pub(crate) replays_from: Sequence,
     /// The limit at which the outbox of a channel counts as full.
     pub(crate) max_backlog: usize,
+    /// What an earlier run has answered last, until this run has compared it.
+    pub(crate) answered: Option<Answered>,
+    pub(crate) answered_file: AnsweredFile,
 }
 
 /// The encoded outputs of a worker.
@@ -173,6 +184,12 @@ pub struct Collector<D: Declaration> {
     /// The number of calls and ticks in this run. A tick is an entry that isn't a call, but can change a
     /// state. The supervisor decides by this number when a snapshot is due.
     calls_and_ticks: i64,
+    /// How many of them are known to have their hashes committed.
+    hashed_calls_and_ticks: i64,
+    /// The receipt of the last record of hashes that this run has written.
+    last_record: Option<Receipt>,
+    /// The log's time at the last entry.
+    time: u64,
     buffer: EncodeBuffer,
 }
 
@@ -191,6 +208,9 @@ impl<D: Declaration> Collector<D> {
             has_touched_sessions: false,
             has_sent_to_service: false,
             calls_and_ticks: 0,
+            hashed_calls_and_ticks: 0,
+            last_record: None,
+            time: setup.time,
             buffer: EncodeBuffer::new(),
             setup,
             ports,
@@ -207,6 +227,11 @@ impl<D: Declaration> Collector<D> {
             self.handle_call(header, reply);
         } else {
             self.handle_other(header).map_err(|failure| stop(&self.ports, failure))?;
+        }
+        if let Some(answered) = self.setup.answered.take_if(|it| it.to == header.sequence + 1)
+            && answered.time == header.time
+        {
+            self.hashes.verify_answered(answered).map_err(|failure| stop(&self.ports, failure))?;
         }
         if end_of_batch {
             self.end_batch(header).map_err(|failure| stop(&self.ports, failure))?;
@@ -346,6 +371,7 @@ impl<D: Declaration> Collector<D> {
         let has_outputs = self.next_entry_with_outputs <= sequence;
         let hash = if has_outputs { self.collect_outputs(sequence, time, reply_hash) } else { reply_hash };
         self.hashes.push(sequence, hash);
+        self.time = time;
     }
 
     /// Passes the outputs of the entry at `sequence` to their recipients. Returns `hash` with those outputs
@@ -483,6 +509,7 @@ impl<D: Declaration> Collector<D> {
     fn end_batch(&mut self, last: &Header) -> Result<(), Failure> {
         let next = last.sequence + 1;
         self.is_in_batch = false;
+        self.record_answers(false)?;
         self.flush_outputs()?;
         self.answer_retries_and_connects(next);
         self.setup.replies.forget_before(next - self.setup.reply_window);
@@ -503,6 +530,51 @@ impl<D: Declaration> Collector<D> {
             self.ports.channels.changed.notify(usize::MAX);
         }
         Ok(())
+    }
+
+    /// Records the results that the leader is about to reveal, so that no other build can replace them or skip
+    /// their calls. `is_final` says that this run will answer no further call.
+    #[inline]
+    fn record_answers(&mut self, is_final: bool) -> Result<(), Failure> {
+        if !self.ports.is_live.get() {
+            return Ok(());
+        }
+        if self.ports.commits_hashes_first.get() && self.hashed_calls_and_ticks < self.calls_and_ticks {
+            self.commit_hashes().inspect_err(|_| {
+                self.unsent_replies.clear();
+                self.unsent_ranges.clear();
+            })?;
+        }
+        if let Err(error) = self.setup.answered_file.write(self.hashes.uncovered(self.time), is_final) {
+            // The log is durable, so a full disk mustn't keep its calls from being answered.
+            let reason = format!("the results of the last calls can't be recorded: {error}");
+            self.ports.warn(Warning { stage: None, reason, count: 1 });
+        }
+        Ok(())
+    }
+
+    /// Logs all pending hashes, and waits for their commit.
+    #[cold]
+    fn commit_hashes(&mut self) -> Result<(), Failure> {
+        let mut give_up_at = None;
+        while give_up_at.is_none_or(|at| Instant::now() < at) {
+            if !self.write_hash_records(1) {
+                std::thread::sleep(COMMIT_POLL_INTERVAL);
+            } else {
+                match self.last_record.as_ref().map(|record| record.wait_within(COMMIT_POLL_INTERVAL)) {
+                    Some(Err(CommitError::Timeout)) => {}
+                    Some(Err(_)) => break,
+                    _ => {
+                        self.hashed_calls_and_ticks = self.calls_and_ticks;
+                        return Ok(());
+                    }
+                }
+            }
+            if self.ports.is_ending.get() {
+                give_up_at.get_or_insert_with(|| Instant::now() + LAST_COMMIT_TIMEOUT);
+            }
+        }
+        Err(Failure::log_closed())
     }
 
     /// Answers each waiting retry and connection request whose awaited entry, `for_sequence`, is processed.
@@ -634,7 +706,10 @@ impl<D: Declaration> Collector<D> {
         let gate = &self.setup.gate;
         let max_entries = self.max_record_entries();
         while self.hashes.unrecorded_count() >= min_entries {
-            let append = |record: Record<'_>| gate.append(Entry::Hashes(record), SystemTime::now()).is_ok();
+            let append = |record: Record<'_>| {
+                let appended = gate.append(Entry::Hashes(record), SystemTime::now());
+                appended.map(|receipt| self.last_record = Some(receipt)).is_ok()
+            };
             let is_written = self.hashes.write_next(max_entries, append);
             if !is_written {
                 return false;
@@ -674,8 +749,13 @@ impl<D: Declaration> Drop for Collector<D> {
     fn drop(&mut self) {
         // If a leader's run has failed, log the hashes of the entries that it has handled. A build with a bug
         // fix can then be checked against those hashes.
-        if self.ports.is_live.get() && self.calls_and_ticks > 0 && self.ports.error().is_some() {
+        let has_failed = self.ports.error().is_some();
+        if self.ports.is_live.get() && self.calls_and_ticks > 0 && has_failed {
             self.record_all_hashes();
+        }
+        if has_failed || self.is_in_batch {
+            // After an error, no reply is left to pass on.
+            drop(self.record_answers(has_failed));
         }
         // If the run ends in the middle of a batch, pass on the replies that were collected so far.
         self.answer_callers();

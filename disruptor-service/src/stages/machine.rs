@@ -31,6 +31,7 @@ use crate::ring::sequencer::Sequencer;
 use crate::sessions::Sessions;
 use crate::snapshot::{Saved, Snapshot};
 use crate::stored::codec::{encode_and_check_reply, encode_reply};
+use crate::stored::contract::INPUT;
 use crate::stored::cursor::Cursor;
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::origin_of;
@@ -150,7 +151,7 @@ impl<D: Declaration> Machine<D> {
     ) -> Result<Self, Failure> {
         let snapshot = snapshot.map(Arc::unwrap_or_clone);
         let first = snapshot.as_ref().map_or(0, |snapshot| snapshot.cursor.next);
-        let basis = Basis { first, manifest, resharded, decisions, limits };
+        let basis = Basis { first, manifest, resharded, decisions, limits, checks_fields: true };
         let left_out = Vec::new();
         Self::wire(recipe, config, snapshot, basis, left_out)
     }
@@ -172,7 +173,7 @@ impl<D: Declaration> Machine<D> {
         // The live run has already checked the outputs of the entries below `end`, so skip those checks.
         machine.sequencer.handled_below = end;
         // The live run has also accepted those entries' inputs, so skip the check for unknown fields.
-        machine.sequencer.checks_for_unknown_fields = false;
+        machine.sequencer.field_check = None;
         machine.ports.moves_states_into_snapshot.set(true);
         Ok(machine)
     }
@@ -188,7 +189,14 @@ impl<D: Declaration> Machine<D> {
         // handler, and only sets the flag that `route` reads.
         let manifest = Manifest::unstarted(D::STAGES);
         let decisions = Decisions::default();
-        let basis = Basis { first: 0, manifest, resharded: Vec::new(), decisions, limits: Limits::NONE };
+        let basis = Basis {
+            first: 0,
+            manifest,
+            resharded: Vec::new(),
+            decisions,
+            limits: Limits::NONE,
+            checks_fields: false,
+        };
         let others = (0..D::STAGES.len()).filter(|stage| !stages.contains(stage)).collect();
         match catch_panic(|| Self::wire(recipe, &Config::default(), None, basis, others)) {
             Ok(Ok(machine)) => Some(machine),
@@ -222,7 +230,7 @@ impl<D: Declaration> Machine<D> {
         let mut sequencer = Sequencer::new(loaded.cursor, loaded.inherited, config.version, skipped, &ports);
         // After a rollback, the log may hold a newer build's inputs. The sequencer must then reject unknown
         // fields, instead of silently dropping them.
-        sequencer.checks_for_unknown_fields = manifest.schemas.newest_input_differs_from(&config.contract);
+        sequencer.field_check = manifest.shapes.field_check(&config.contract, INPUT, INPUT);
         sequencer.strict_from = manifest.strict_from;
 
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, loaded.states, config);

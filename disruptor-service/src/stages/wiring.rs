@@ -29,8 +29,9 @@ use crate::handler::stopwatch::Stopwatch;
 use crate::ring::placement::Placement;
 use crate::ring::plan::Basis;
 use crate::ring::ports::Ports;
-use crate::snapshot::{Saved, fingerprint, save_unchecked};
+use crate::snapshot::{Saved, WorkerState, fingerprint, load_state, save_unchecked};
 use crate::stored::codec;
+use crate::stored::contract::STATE_PREFIX;
 use crate::stored::manifest::Stage;
 use crate::stored::timers::Timers;
 
@@ -135,6 +136,7 @@ impl<D: Declaration> Wiring<D> {
         };
         let guard = self.ports.signals.guard(name);
         let sharing = self.prepare_sharing_check(&guard, &state);
+        self.check_still_initial(stage, worker, &sharing)?;
         // If the stage's shard key or number of workers has changed, the saved states belong to the old
         // workers. Worker 0 is created first, and converts them for all new workers.
         if worker == 0 && self.basis.resharded.iter().any(|resharded| resharded == name) {
@@ -146,6 +148,22 @@ impl<D: Declaration> Wiring<D> {
         let last_entry_in_state = first_of_run - 1;
         stateful.park(last_entry_in_state);
         Ok(stateful)
+    }
+
+    /// Fails if an earlier run has changed the initial state, to which a replay would then add its calls again.
+    fn check_still_initial(
+        &self,
+        stage: usize,
+        worker: usize,
+        sharing: &SharingCheck,
+    ) -> Result<(), Failure> {
+        let Some(now) = sharing.fingerprint else { return Ok(()) };
+        if *lock(&self.ports.signals.initial_states).entry((stage, worker)).or_insert(now) == now {
+            return Ok(());
+        }
+        let reason = "its state shares data with its clones, so a recovery would apply calls twice: keep the \
+                      data out of `Arc<Mutex<_>>`, or copy it in `clone`";
+        Err(Failure::new(FailureKind::Settings, reason).in_stage(D::STAGES[stage].name))
     }
 
     /// Creates a worker with its initial `state`. `sharing` comes from `prepare_sharing_check`.
@@ -207,6 +225,15 @@ impl<D: Declaration> Wiring<D> {
         if let Some(saved) = states_of_stage.nth(worker) {
             // Take the bytes, so that they are freed once they are loaded.
             let bytes = std::mem::take(&mut saved.bytes);
+            let name = format!("{STATE_PREFIX}{}", stateful.name);
+            let key = format!("{STATE_PREFIX}{stage_id}");
+            let check = self.basis.manifest.shapes.field_check(&self.config.contract, &name, &key);
+            if let Some(check) = check.filter(|_| self.basis.checks_fields) {
+                check.run(WorkerState::decode(&bytes)?.state, |saved| {
+                    let mut state = lock(&stateful.initial).clone();
+                    load_state(&mut state, saved).and_then(|()| save_unchecked(&state)).ok()
+                })?;
+            }
             stateful.restore(&bytes)?;
         }
         check_scheduled_calls::<D>(&stateful.context.timers)

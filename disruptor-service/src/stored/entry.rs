@@ -203,8 +203,7 @@ impl Origin {
 pub(crate) struct SnapshotHash {
     /// The first sequence that the snapshot doesn't include.
     pub(crate) next: Sequence,
-    /// The version of the build that saved the states. Builds with different versions may save different
-    /// bytes.
+    /// The id of the build that saved the states. Builds with different ids may save different bytes.
     pub(crate) build: u32,
     pub(crate) hash: u64,
 }

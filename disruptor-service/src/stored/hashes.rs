@@ -11,6 +11,7 @@ use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
 use twox_hash::XxHash64;
 
+use super::answered::Answered;
 use super::entry::{Record, SnapshotHash};
 use crate::base::failure::{Failure, FailureKind};
 
@@ -65,6 +66,8 @@ pub(crate) struct Hashes {
     compares_schedule_from: Sequence,
     /// It covers all entries so far, also those whose hashes `forget_before` has dropped.
     pub(crate) digest: Digest,
+    /// The [sum](Self::sum) of all entries that are kept here.
+    kept_sum: u64,
 }
 
 impl Hashes {
@@ -76,6 +79,7 @@ impl Hashes {
             schedule_changes: VecDeque::new(),
             compares_schedule_from,
             digest: Digest::default(),
+            kept_sum: 0,
         }
     }
 
@@ -84,6 +88,7 @@ impl Hashes {
         let seed = sequence.cast_unsigned();
         let hash = add(seed, change);
         self.schedule_changes.push_back((sequence, hash));
+        self.kept_sum = self.kept_sum.wrapping_add(term(sequence, hash));
         self.digest.add_schedule(sequence, change);
     }
 
@@ -115,7 +120,34 @@ impl Hashes {
             self.entry_hashes.push_back(0);
         }
         self.entry_hashes.push_back(hash);
+        self.kept_sum = self.kept_sum.wrapping_add(term(sequence, hash));
         self.digest.add_entry(sequence, hash);
+    }
+
+    /// Returns a sum over the results of these entries, which must all be kept.
+    fn sum(&self, entries: Range<Sequence>) -> u64 {
+        let results = entries.clone().map(|sequence| (sequence, self.hash_of(sequence)));
+        let changes =
+            self.schedule_changes.iter().copied().take_while(|(sequence, _)| *sequence < entries.end);
+        let all = results.chain(changes.filter(|(sequence, _)| entries.contains(sequence)));
+        all.fold(0, |sum, (sequence, hash)| sum.wrapping_add(term(sequence, hash)))
+    }
+
+    /// Describes the entries that no record has covered. `time` is the log's time at the last of them.
+    #[inline]
+    pub(crate) fn uncovered(&self, time: u64) -> Answered {
+        Answered { from: self.first, to: self.end(), time, sum: self.kept_sum, is_complete: true }
+    }
+
+    /// Fails if the last entries have other results than an earlier run has answered.
+    #[cold]
+    pub(crate) fn verify_answered(&self, Answered { from, to, sum, .. }: Answered) -> Result<(), Failure> {
+        // A snapshot may cover some of them.
+        if from < self.first.max(self.compares_schedule_from) || self.sum(from..to) == sum {
+            return Ok(());
+        }
+        let reason = format!("a result before sequence {to} differs from what this server has answered");
+        Err(Failure::new(FailureKind::Diverged, reason).at(from))
     }
 
     /// Returns the first entry that is in no record that this replica has written, or has read from the log.
@@ -235,6 +267,7 @@ impl Hashes {
     /// Drops the hashes and the changes to the schedule of the entries below `end`.
     fn forget_before(&mut self, end: Sequence) {
         let entry_count = (end - self.first).max(0);
+        self.kept_sum = self.kept_sum.wrapping_sub(self.sum(self.first..end));
         self.entry_hashes.drain(..entry_count as usize);
         self.first += entry_count;
         let change_count = self.schedule_changes.partition_point(|(sequence, _)| *sequence < self.first);
@@ -274,6 +307,12 @@ pub(crate) fn end_of(record: &[u8]) -> Sequence {
     from.saturating_add(entry_count)
 }
 
+#[inline]
+fn term(sequence: Sequence, hash: u64) -> u64 {
+    // An odd factor keeps different hashes apart.
+    hash.wrapping_mul(sequence.cast_unsigned() << 1 | 1)
+}
+
 fn combine(values: impl Iterator<Item = u64>) -> u64 {
     // An odd multiplier makes each step a bijection, so one different value always changes the result.
     values.fold(0, |combined, value| (combined.rotate_left(23) ^ value).wrapping_mul(0x9E37_79B9_7F4A_7C15))
@@ -292,7 +331,7 @@ impl SnapshotHashes {
     const KEPT_HASHES: usize = 8;
 
     /// Remembers this replica's or the leader's hash of a snapshot. Fails if it differs from a remembered
-    /// hash of the same snapshot. Builds with different versions may save different bytes, so their hashes
+    /// hash of the same snapshot. Builds with different ids may save different bytes, so their hashes
     /// aren't compared.
     pub(crate) fn compare_and_remember(&mut self, new: SnapshotHash) -> Result<(), Failure> {
         // A snapshot is identified by `next`, the first sequence that it doesn't include.

@@ -44,23 +44,15 @@ pub(crate) struct Manifest {
     /// A stage that is now removed may have sent messages for earlier calls, which a replay would lose.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) messages_from: Sequence,
-    /// The version of the build that has led last.
-    #[serde(default = "first_build", skip_serializing_if = "is_first_build")]
+    /// The [id](super::builds::Build::id) of the build that has led last.
+    #[serde(default)]
     pub(crate) build: u32,
     /// Where a leader has last gone live with states that other replicas may not share, or 0. A new build may
     /// keep more in its states than the old one, and each replica began with that when it was upgraded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) build_from: Sequence,
     #[serde(default, skip_serializing_if = "History::is_empty")]
-    pub(crate) schemas: History,
-}
-
-fn first_build() -> u32 {
-    1
-}
-
-fn is_first_build(build: &u32) -> bool {
-    *build == first_build()
+    pub(crate) shapes: History,
 }
 
 fn is_zero(sequence: &Sequence) -> bool {
@@ -127,9 +119,9 @@ impl Manifest {
             replays_from: 0,
             hashes_from: 0,
             messages_from: 0,
-            build: first_build(),
+            build: 0,
             build_from: 0,
-            schemas: History::default(),
+            shapes: History::default(),
         }
     }
 
@@ -253,7 +245,7 @@ impl Manifest {
         self.rebuilt_at == other.rebuilt_at
             && self.rebuilt_in == other.rebuilt_in
             && self.messages_from == other.messages_from
-            && self.schemas == other.schemas
+            && self.shapes == other.shapes
             && self.stages.len() == other.stages.len()
             && self.stages.iter().zip(&other.stages).all(runs_the_same)
     }

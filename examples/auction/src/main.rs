@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use disruptor_server::{Served, WithCaller};
-use disruptor_service::{BoxError, Builder, Caller, Context, FollowUp, Session, SessionEvent};
+use disruptor_service::{BoxError, Caller, Context, FollowUp, Session, SessionEvent};
 use disruptor_service::{disruptor, state_as_json, stored_as_json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -154,9 +154,9 @@ fn charge(command: &Command, lot: &Result<Lot, String>, follow_up: &mut FollowUp
     }
 }
 
-fn auction() -> Builder<Auction<()>> {
+fn auction() -> AuctionBuilder {
     let service = Auction { decide: House::default() }.service().on_session(House::attend);
-    service.schemas().state_schema::<House, _>().message_schema::<Notice>()
+    service.schemas().message_schema::<Notice>()
 }
 
 fn main() -> Result<(), BoxError> {

@@ -4,38 +4,52 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use disruptor_server::{Served, Server};
-use disruptor_service::{Context, To, disruptor, state_as_json, stored_as_json};
+use disruptor_service::Input::{Call, Message};
+use disruptor_service::{Context, Input, To, disruptor, state_as_json, stored_as_json};
 use serde::{Deserialize, Serialize};
 
 disruptor! {
     struct Orders;
-    input: command: Order;
+    input: input: ForOrders;
     reply: order: Outcome;
-    decide(&command, context, wallet: To<WalletService>) -> order { state: Book };
+    decide(&input, context, wallet: To<WalletService>) -> order { state: Book };
     < journal -> replicate -> decide >
 }
 
 disruptor! {
     struct Wallet;
-    input: command: Pay;
+    input: input: ForWallet;
     reply: balance: Outcome;
-    book(&command, context, shop: To<OrdersService>) -> balance { state: Accounts };
+    book(&input, shop: To<OrdersService>) -> balance { state: Accounts };
     < journal -> replicate -> book >
 }
+
+type ForOrders = Input<Order, Answer>;
+type ForWallet = Input<Pay, Request>;
 
 #[derive(Serialize, Deserialize)]
 enum Order {
     Place { owner: String, cents: u32 },
     Confirm(u64),
-    Reserved(u64),
     Cancel(u64),
 }
 
 #[derive(Serialize, Deserialize)]
 enum Pay {
     Deposit { owner: String, cents: u32 },
+}
+
+/// What the shop asks of the wallet. No client can send this, nor the wallet's answer.
+#[derive(Serialize, Deserialize)]
+enum Request {
     Reserve { order: u64, owner: String, cents: u32 },
     Settle { order: u64, is_sold: bool },
+}
+
+#[derive(Serialize, Deserialize)]
+enum Answer {
+    Reserved(u64),
+    Declined(u64),
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -52,32 +66,37 @@ struct Accounts {
 }
 
 type Outcome = Result<u64, String>;
-stored_as_json!(Order, Pay);
+stored_as_json!(Order, Pay, Request, Answer);
 state_as_json!(Book, Accounts);
 
 impl Book {
-    fn decide(&mut self, command: &Order, context: &mut Context, wallet: &mut To<WalletService>) -> Outcome {
-        match *command {
-            Order::Place { ref owner, cents } => {
+    fn decide(
+        &mut self,
+        input: &ForOrders,
+        context: &mut Context,
+        wallet: &mut To<WalletService>,
+    ) -> Outcome {
+        match *input {
+            Call(Order::Place { ref owner, cents }) => {
                 let order = context.next_id();
                 self.placed.insert(order, cents);
-                wallet.send(&Pay::Reserve { order, owner: owner.clone(), cents });
-                context.schedule(order, context.time() + Duration::from_secs(15 * 60), &Order::Cancel(order));
+                wallet.send(&Message(Request::Reserve { order, owner: owner.clone(), cents }));
+                let expires_at = context.time() + Duration::from_secs(15 * 60);
+                context.schedule(order, expires_at, &ForOrders::Call(Order::Cancel(order)));
                 Ok(order)
             }
-            Order::Reserved(_) if context.is_from_client() => Err("only the wallet reserves".into()),
-            Order::Reserved(order) => {
+            Message(Answer::Reserved(order)) => {
                 self.reserved.insert(order, self.placed.remove(&order).ok_or("the order is cancelled")?);
                 Ok(order)
             }
-            Order::Confirm(order) => {
+            Call(Order::Confirm(order)) => {
                 self.sold_cents += u64::from(self.reserved.remove(&order).ok_or("nothing is reserved")?);
-                wallet.send(&Pay::Settle { order, is_sold: true });
+                wallet.send(&Message(Request::Settle { order, is_sold: true }));
                 Ok(order)
             }
-            Order::Cancel(order) => {
+            Call(Order::Cancel(order)) | Message(Answer::Declined(order)) => {
                 self.placed.remove(&order).or(self.reserved.remove(&order)).ok_or("the order is closed")?;
-                wallet.send(&Pay::Settle { order, is_sold: false });
+                wallet.send(&Message(Request::Settle { order, is_sold: false }));
                 Ok(order)
             }
         }
@@ -85,20 +104,19 @@ impl Book {
 }
 
 impl Accounts {
-    fn book(&mut self, command: &Pay, context: &mut Context, shop: &mut To<OrdersService>) -> Outcome {
-        let (owner, change) = match *command {
-            Pay::Deposit { ref owner, cents } => (owner.clone(), i64::from(cents)),
-            _ if context.is_from_client() => return Err("only the shop reserves and settles".into()),
-            Pay::Reserve { order, ref owner, cents } if self.cents.get(owner) >= Some(&cents.into()) => {
+    fn book(&mut self, input: &ForWallet, shop: &mut To<OrdersService>) -> Outcome {
+        let (owner, change) = match *input {
+            Call(Pay::Deposit { ref owner, cents }) => (owner.clone(), i64::from(cents)),
+            Message(Request::Reserve { order, ref owner, cents }) => {
+                if self.cents.get(owner) < Some(&cents.into()) {
+                    shop.send(&Message(Answer::Declined(order)));
+                    return Err("the balance is too low".into());
+                }
                 self.reserved.insert(order, (owner.clone(), cents));
-                shop.send(&Order::Reserved(order));
+                shop.send(&Message(Answer::Reserved(order)));
                 (owner.clone(), -i64::from(cents))
             }
-            Pay::Reserve { order, .. } => {
-                shop.send(&Order::Cancel(order));
-                return Err("the balance is too low".into());
-            }
-            Pay::Settle { order, is_sold } => {
+            Message(Request::Settle { order, is_sold }) => {
                 let (owner, cents) = self.reserved.remove(&order).ok_or("nothing is reserved")?;
                 (if is_sold { "shop".into() } else { owner }, cents.into())
             }

@@ -17,8 +17,9 @@ fn order(random: &mut Random) -> Order {
 fn the_shop_has_the_price_of_each_sold_order() {
     let deposit =
         |random: &mut Random| Pay::Deposit { owner: random.choose(&["anna", "ben"]).into(), cents: 20 };
-    let wallet = Simulation::new(|| Wallet { book: Accounts::default() }.service(), deposit);
-    let report = Simulation::new(|| Orders { decide: Book::default() }.service(), order)
+    let wallet =
+        Simulation::new(|| Wallet { book: Accounts::default() }.service(), move |it| Call(deposit(it)));
+    let report = Simulation::new(|| Orders { decide: Book::default() }.service(), |it| Call(order(it)))
         .named("shop")
         .with(wallet)
         .settled("the books agree", |services| {

@@ -20,6 +20,11 @@ pub(super) fn items(
     let input_type = checked(body.settings.input_type.as_ref()?, &["Stored"]);
     let reply_type = checked(&service.reply.as_ref()?.1, &["Stored", "CopiedToCaller"]);
     let event = types::event(body);
+    let codec =
+        |kind: &TokenStream| quote!(__service::CodecOf::<#kind>(__service::PhantomData).disruptor_codec());
+    let input_codec = codec(&body.settings.input_type.as_ref()?.tokens);
+    let reply_codec = codec(&service.reply.as_ref()?.1.tokens);
+    let (mut state_ids, mut state_codecs) = (vec![], vec![]);
     let (mut infos, mut states, mut targets) = (vec![], vec![], vec![]);
     for (id, stage) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let name = stage.name.to_string();
@@ -29,6 +34,8 @@ pub(super) fn items(
             (Some(state), _) => {
                 let state = &state.tokens;
                 states.push(quote!(impl __service::Keeps<#state, #id> for #marker {}));
+                state_codecs.push(codec(&quote!(__service::Kept<#state>)));
+                state_ids.push(id);
                 quote!(State)
             }
             (None, Some(_)) => quote!(Effect),
@@ -74,6 +81,11 @@ pub(super) fn items(
                     stages: STAGES,
                 }
             };
+
+            fn disruptor_codecs() -> __service::Codecs {
+                use __service::OwnCodec as _;
+                ([#input_codec, #reply_codec], ::std::vec![#((#state_ids, #state_codecs)),*])
+            }
         }
         impl __service::Declaration for #marker {
             type Event = #event;

@@ -3,7 +3,7 @@
 use disruptor_syntax::service::{Service, ServiceRing};
 use disruptor_syntax::{Body, ExpansionPlan, NamedPipeline, clauses};
 use proc_macro2::{Ident, TokenStream, TokenTree};
-use quote::{quote, quote_spanned};
+use quote::{format_ident, quote, quote_spanned};
 
 use super::marker;
 use super::step::{self, Step, function_bound, given, handler_trait, returned};
@@ -108,7 +108,7 @@ pub(super) fn items(
                 __service::Ok(())
             }))
         };
-        __service::Builder::new(__service::Recipe::new(__launch, __inline, __places))
+        __service::Builder::new(__service::Recipe::new(__launch, __inline, __places), <#marker>::disruptor_codecs())
     };
     let (mut traits, mut parameters, mut bounds) = (vec![], vec![], vec![]);
     for field in fields {
@@ -146,12 +146,12 @@ fn method(
     bounds: &[TokenStream],
     code: &TokenStream,
 ) -> TokenStream {
-    let (name, marker) = (&named.name, marker(named, fields));
+    let (name, builder) = (&named.name, format_ident!("{}Builder", named.name));
     let kinds: Vec<_> = fields.iter().map(|field| &field.kind).collect();
     quote_mixed! {
         impl<#(#kinds),*> #name<#(#kinds),*> {
             /// The service with these handlers, not yet started.
-            pub fn service<#(#parameters: 'static),*>(self) -> __service::Builder<#marker>
+            pub fn service<#(#parameters: 'static),*>(self) -> #builder
             where
                 #(#bounds,)*
             {

@@ -33,11 +33,11 @@ use disruptor_engine::replica::Mirror;
 use disruptor_engine::{BoxError, Sequence, Stream, files};
 use disruptor_service::{FailureKind, Phase, first_output};
 
-use super::acceptance;
 use super::backfill::{Backfill, BackfillStep};
 use super::origin::{DIVERGED, check_or_record_origin};
 use super::repair::{Cure, RECHECK_INTERVAL, Repairer};
 use super::stage_progress::{StageProgress, export_groups};
+use super::{acceptance, builds};
 use crate::cluster::{Cluster, one_line};
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Hosted, has_damage};
@@ -141,6 +141,7 @@ impl Keeper {
 
     /// Checks the outputs once, reports their problem, and pauses unless more outputs are ready to be copied.
     pub(in crate::cluster) fn turn(&mut self, cluster: &Cluster) {
+        builds::share(cluster, &self.host);
         let error = self.check(cluster).err().map(|error| error.to_string());
         self.report(error);
         self.pause();

@@ -9,10 +9,12 @@
 //! | `backfill` | copies older outputs to a new replica |
 //! | `outputs_gap` | fills a gap in damaged outputs |
 //! | `stage_progress` | replicates the progress of the stages that read the outputs |
+//! | `builds` | lets the leader learn each voter's build |
 //! | `channels` | carries messages to the leader of another service |
 
 mod acceptance;
 mod backfill;
+pub(super) mod builds;
 mod channels;
 mod keeper;
 mod origin;

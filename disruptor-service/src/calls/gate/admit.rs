@@ -5,6 +5,7 @@
 //! whether a disk failure has lost the entry. The *collector* is the built-in stage that passes each reply to
 //! the caller that is registered here. A *mailbox* receives the replies for one connection.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -107,6 +108,11 @@ impl<R> Inner<R> {
         checked
     }
 
+    #[inline]
+    fn admit_input<'a>(&self, input: &'a [u8]) -> Result<Cow<'a, [u8]>, CallError> {
+        self.readers.as_ref().map_or(Ok(Cow::Borrowed(input)), |readers| readers.admit_call(input))
+    }
+
     /// Whether the log already has a call with this id.
     #[inline]
     fn is_retry(&mut self, id: &str) -> bool {
@@ -199,7 +205,8 @@ impl<R> Gate<R> {
     ) -> Result<Pending<R>, CallError> {
         let inner = &mut *lock(&self.inner);
         inner.check_may_publish(1, arrived, self.processed())?;
-        let batch_of_one = std::iter::once(input).map(|input| message(input, caller));
+        let input = inner.admit_input(input)?;
+        let batch_of_one = std::iter::once(&*input).map(|input| message(input, caller));
         inner.publish(batch_of_one)?;
         let receipt = inner.last_call_receipt.as_ref().expect("it was published");
         Ok(inner.callers.push_single(receipt, deadline))
@@ -220,7 +227,12 @@ impl<R> Gate<R> {
     ) -> Result<(Pending<R>, Admission), CallError> {
         let inner = &mut *lock(&self.inner);
         inner.check_may_publish_with_id(id, arrived, self.processed())?;
-        let receipt = inner.publish_with_id(id, body_hash, message(input, caller))?;
+        // A retry logs nothing.
+        let input = match inner.admit_input(input) {
+            Err(_) if inner.is_retry(id) => Cow::Borrowed(input),
+            admitted => admitted?,
+        };
+        let receipt = inner.publish_with_id(id, body_hash, message(&input, caller))?;
         if receipt.is_new() {
             let receipt = inner.last_call_receipt.insert(receipt);
             let pending = inner.callers.push_single(receipt, Deadline::At(deadline));
@@ -258,7 +270,12 @@ impl<R> Gate<R> {
         let inner = &mut *lock(&self.inner);
         let count = inputs.len();
         inner.check_may_publish(count, arrived, self.processed())?;
-        let first = inner.publish(inputs.map(|input| message(input, caller)))?;
+        let first = if inner.readers.is_none() {
+            inner.publish(inputs.map(|input| message(input, caller)))?
+        } else {
+            let inputs = inputs.map(|input| inner.admit_input(input)).collect::<Result<Vec<_>, _>>()?;
+            inner.publish(inputs.iter().map(|input| message(input, caller)))?
+        };
         let (promise, pending) = promise(deadline);
         let target = Target::Batch { promise, so_far: Vec::with_capacity(count) };
         let last_receipt = inner.last_call_receipt.as_ref().expect("it was published");

@@ -6,6 +6,7 @@
 //! An entry that can change a state may cancel scheduled calls. So each function here that writes one keeps
 //! its receipt in `last_change`, which `append_scheduled` checks.
 
+use std::borrow::Cow;
 use std::time::{Instant, SystemTime};
 
 use disruptor_engine::{Message, Receipt};
@@ -15,7 +16,7 @@ use super::{Gate, Inner, Scheduled, kept_end, message};
 use crate::base::error::CallError;
 use crate::base::identity::Caller;
 use crate::base::sync::{self, lock};
-use crate::stored::entry::{Entry, OwnCall, Record, SessionEntry};
+use crate::stored::entry::{Entry, Origin, OwnCall, Record, SessionEntry};
 
 /// Returns the encoded `origin` of each message from another service. In `entries`, such a message is an
 /// `Entry::Call`. Panics if `entries` mixes messages with other entries.
@@ -53,10 +54,19 @@ impl<R> Inner<R> {
     }
 
     /// Publishes scheduled calls or follow-up calls.
-    fn publish_own(&mut self, calls: &[OwnCall]) -> Result<Receipt, CallError> {
+    fn publish_own<'a>(&mut self, calls: &'a [OwnCall]) -> Result<Receipt, CallError> {
         let causations: Vec<_> = calls.iter().map(|call| call.origin.encode()).collect();
-        let messages = calls.iter().zip(&causations).map(|(call, causation)| {
-            Message::new(&call.input).causation(causation).time(sync::time(call.time))
+        let admit = |call: &'a OwnCall| match self.readers.as_ref().map(|readers| readers.admit(&call.input))
+        {
+            Some(Ok(input)) => Ok(input),
+            // The effect waits for the other voters. A timer can't, because all later calls wait for it, and
+            // a voter that can't read its call has already failed to schedule it.
+            Some(Err(_)) if matches!(call.origin, Origin::Effect(..)) => Err(CallError::Busy),
+            _ => Ok(Cow::Borrowed(&call.input[..])),
+        };
+        let inputs = calls.iter().map(admit).collect::<Result<Vec<_>, _>>()?;
+        let messages = calls.iter().zip(&causations).zip(&inputs).map(|((call, causation), input)| {
+            Message::new(input).causation(causation).time(sync::time(call.time))
         });
         let receipt = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages)?;
         self.last_change = Some(receipt.clone());

@@ -21,11 +21,14 @@
 //! |---|---|
 //! | `admit` | the calls and connections of clients. `Inner::check_may_publish` checks every call |
 //! | `append` | the service's own entries and calls, and the entries of channels |
+//! | `readers` | whether every voter can read an input |
 
 mod admit;
 mod append;
+mod readers;
 
 pub(crate) use admit::{Admission, NumberedCalls, Opening};
+pub(crate) use readers::Readers;
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -43,6 +46,7 @@ use super::callers::Callers;
 use super::clients::Mailbox;
 use super::retry::Reader;
 use crate::base::error::CallError;
+use crate::base::relaxed::Flag;
 use crate::base::sync::{duration_nanos, lock, nanos};
 use crate::stored::entry::Entry;
 use crate::stored::timers::NEVER;
@@ -58,12 +62,15 @@ pub(crate) struct Gate<R> {
     /// Notified when `processed` or the service's phase changes.
     pub(crate) changed: Event,
     pub(crate) reader: Arc<Reader>,
+    /// Whether `Inner::readers` is present, so that most connections needn't lock for each call.
+    has_readers: Flag,
 }
 
 struct Inner<R> {
     /// Present while this replica is the leader, and has replayed its log.
     log: Option<Publisher>,
     accepts_calls: bool,
+    readers: Option<Arc<Readers>>,
     /// The receipt of the last call that was published.
     last_call_receipt: Option<Receipt>,
     /// The receipt of the entry for which the last new connection has waited.
@@ -200,6 +207,7 @@ impl<R> Gate<R> {
         let inner = Inner {
             log: None,
             accepts_calls: false,
+            readers: None,
             last_call_receipt: None,
             last_connect: None,
             is_log_full: false,
@@ -220,6 +228,7 @@ impl<R> Gate<R> {
             processed: AtomicI64::new(0),
             changed: Event::new(),
             reader: Arc::default(),
+            has_readers: Flag::default(),
         }
     }
 
@@ -255,6 +264,18 @@ impl<R> Gate<R> {
         inner.log = Some(log.publisher());
         // Limit the calls that are published but not yet processed to the capacity of the log's queue.
         inner.max_in_flight = log.ring_size();
+    }
+
+    pub(crate) fn set_readers(&self, readers: Option<Arc<Readers>>) {
+        let mut inner = lock(&self.inner);
+        self.has_readers.set(readers.is_some());
+        inner.readers = readers;
+    }
+
+    /// Returns the check for inputs that must be refused one by one, before they reach the gate.
+    #[inline]
+    pub(crate) fn readers(&self) -> Option<Arc<Readers>> {
+        if self.has_readers.get() { lock(&self.inner).readers.clone() } else { None }
     }
 
     pub(crate) fn start_accepting_calls(&self) {

@@ -31,6 +31,10 @@ impl<'a> Body<'a> {
         Self { bytes, is_json: true }
     }
 
+    pub(crate) fn as_json(self) -> Option<&'a [u8]> {
+        self.is_json.then_some(self.bytes)
+    }
+
     pub(crate) fn bytes(self) -> &'a [u8] {
         self.bytes
     }

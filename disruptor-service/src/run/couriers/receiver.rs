@@ -109,7 +109,11 @@ impl<'a, D: Declaration> Writer<'a, D> {
             Action::Deliver(ref batch) => {
                 // A batch that doesn't begin at this receiver's position gives no entries.
                 let position = self.ports.channels.accepted_until(sender);
-                batch.entries::<D>(sender, position, self.max_input_bytes)?
+                // The channel's position covers a message's bytes, so those are logged as they are.
+                let readers = self.shared.gate.readers();
+                let is_readable =
+                    |input: &[u8]| readers.as_ref().map_or(Ok(()), |it| it.admit(input).map(drop));
+                batch.entries::<D>(sender, position, self.max_input_bytes, is_readable)?
             }
             // The commit of an entry that changes nothing proves that this replica still leads.
             Action::Confirm => vec![Entry::Channel(ChannelEntry::NOTHING)],

@@ -41,6 +41,7 @@ impl<D: Declaration> Run<D> {
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
         self.retarget_if_elected();
         self.apply_leaders_notes()?;
+        self.follow_builds()?;
         self.renew_target();
         if self.shared.gate.processed() < self.target.end {
             // `renew_target` has asked for a wake-up at `target.end`, but the stage that sends the wake-up
@@ -129,7 +130,7 @@ impl<D: Declaration> Run<D> {
     /// Returns `Some(sequence)` if an upgrade may have left the replicas with different states. The leader
     /// must then take a snapshot after `sequence`, and the standbys must load that snapshot.
     fn standby_needs_snapshot_after(&self) -> Option<Sequence> {
-        lock(&self.handle.watch).standby_needs_snapshot_after(self.shared.config.version)
+        lock(&self.handle.watch).standby_needs_snapshot_after(self.shared.build.id)
     }
 
     /// Returns the sequence at which the newest stored snapshot ends.
@@ -205,13 +206,14 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Stores the manifest and the list of effects as notes of the log, and waits until the standbys have
-    /// both. Otherwise a call could depend on a note that a failover loses. `end` is the end of the log.
-    fn record_manifest(&self, end: Sequence) -> Result<(), RunError> {
+    /// Stores the manifest, the list of effects and the builds as notes of the log, and waits until the standbys
+    /// have them. Otherwise a call could depend on a note that a failover loses. `end` is the end of the log.
+    fn record_manifest(&mut self, end: Sequence) -> Result<(), RunError> {
         let mut watch = lock(&self.handle.watch);
         self.check_plan(&watch, end)?;
         let has_changed = self.store_plan(&mut watch)?;
         drop(watch);
+        let has_changed = self.record_builds()? || has_changed;
         // Even without a change, the standbys may lack a note. A stop may have interrupted an earlier wait,
         // or an operator may have forced the service to skip a call, which is stored in a note too.
         let must_wait = has_changed || lock(&self.shared.current).has_unreplicated_notes;
@@ -247,7 +249,7 @@ impl<D: Declaration> Run<D> {
     /// Stores the planned manifest and its list of effects. Returns true if either has changed.
     fn store_plan(&self, watch: &mut Watch) -> Result<bool, Failure> {
         let old_generation = watch.stored.generation;
-        watch.store_manifest(&self.log, &self.handle.ports, self.shared.config.version)?;
+        watch.store_manifest(&self.log, &self.handle.ports, self.shared.build.id)?;
         let has_manifest_changed = watch.stored.generation != old_generation;
         effects::remove_unused_positions(&self.log, &watch.planned)?;
         let has_list_changed = effects::save_list(&self.log, &watch.planned)?;

@@ -31,6 +31,9 @@ impl<D: Declaration> Run<D> {
             // the ring, so that the stage that answers callers runs, and fails that caller.
             self.handle.send_marker();
         }
+        if lock(&self.shared.voters).has_news {
+            self.record_builds()?;
+        }
         self.request_snapshot();
         if self.last_checkpoint.at.elapsed() >= CHECKPOINT_INTERVAL {
             self.make_checkpoint()?;

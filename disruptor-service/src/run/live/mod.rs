@@ -6,11 +6,13 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `builds` | records the voters' builds |
 //! | `catch_up` | waits for the replay, and makes the run a standby or live |
 //! | `lead` | the live leader's periodic work |
 //! | `stop` | answers the calls in flight, and ends the run |
 //! | `stuck_effects` | notices an effect that holds up the recovery |
 
+mod builds;
 mod catch_up;
 mod lead;
 mod stop;
@@ -63,6 +65,8 @@ pub(super) struct Run<D: Declaration> {
     sessions: SessionWriter,
     deliveries: DeliveryWriter,
     cached_snapshot: Option<StoredSnapshot>,
+    /// The version of the builds' note that was last read.
+    builds_version: Option<u64>,
     /// The last snapshot request. `None` once that request has passed through the ring.
     snapshot_request_in_flight: Option<Receipt>,
     has_requested_snapshot: bool,
@@ -133,6 +137,7 @@ impl<D: Declaration> Run<D> {
             sessions: SessionWriter::default(),
             deliveries: DeliveryWriter::default(),
             cached_snapshot: None,
+            builds_version: None,
             snapshot_request_in_flight: None,
             last_snapshot_request: Mark::now(0),
             last_checkpoint: Mark::now(0),

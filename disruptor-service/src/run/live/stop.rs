@@ -180,6 +180,7 @@ impl<D: Declaration> Run<D> {
         let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
+        ports.is_ending.set(true);
         if let Some(side_run) = side_run {
             side_run.threads.stop(&side_run.handle, side_run_timeout);
         }

@@ -155,10 +155,6 @@ impl Format for Binary {
         read_with(bytes, max_stack_bytes, |from| T::deserialize(from))
     }
 
-    fn layout<T: DeserializeOwned>() -> Option<crate::stored::contract::Layout> {
-        Some(crate::stored::contract::Layout::of::<T>())
-    }
-
     fn explain(written: &Trace, read: Result<&Trace, &str>) -> String {
         match read {
             Ok(read) => {

@@ -2,11 +2,9 @@
 //! all callers, and again at every start.
 
 use std::any::{TypeId, type_name};
-use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use disruptor_journal::{BoxError, EncodeBuffer};
-use serde_json::Value;
 
 use super::{LAST_CHECKED_TYPE, Mode, in_mode, with_read_back, with_stack_limit};
 use crate::base::declaration::Declaration;
@@ -44,52 +42,9 @@ fn fingerprint_of<D: Declaration>(bytes: &[u8]) -> Option<Vec<u8>> {
     in_mode(Mode::Fingerprint, || buffer.encode(input).map(<[u8]>::to_vec)).ok()
 }
 
-/// Returns the path of a field that is set in a logged JSON input, but that this build's type drops. Returns
-/// `None` if there is no such field, or if the input isn't JSON or can't be decoded.
-pub(crate) fn ignored_field<D: Declaration>(logged: &[u8]) -> Option<String> {
-    let mut checker = InputChecker::<D>::new();
-    let mut buffer = EncodeBuffer::new();
-    // Decoding and encoding again drops the fields that this build doesn't know.
-    let input = checker.decode(logged).ok()?;
-    let kept = buffer.encode(input).ok()?;
-    let logged_fields = fields_set_in(logged)?;
-    let kept_fields = fields_set_in(kept)?;
-    logged_fields.difference(&kept_fields).next().cloned()
-}
-
-/// Returns the paths of the fields that are set in an input, or `None` if it isn't JSON.
-fn fields_set_in(json: &[u8]) -> Option<BTreeSet<String>> {
-    let value: Value = serde_json::from_slice(json).ok()?;
-    let mut paths = BTreeSet::new();
-    collect_fields(&value, "input", &mut paths);
-    Some(paths)
-}
-
-/// Adds to `paths` the path of each field in `value` that is set, such as `input.order.limit`. A field with a
-/// usual default (null, false, zero or an empty string) counts as not set.
-///
-/// The items of an array all get the array's path, without an index, because the array may be a set, which
-/// has no order.
-fn collect_fields(value: &Value, path: &str, paths: &mut BTreeSet<String>) {
-    match value {
-        Value::Object(fields) => {
-            for (name, value) in fields {
-                collect_fields(value, &format!("{path}.{name}"), paths);
-            }
-        }
-        Value::Array(items) => {
-            for item in items {
-                collect_fields(item, path, paths);
-            }
-        }
-        _ => {
-            let is_default =
-                value.is_null() || *value == false || value.as_f64() == Some(0.0) || *value == "";
-            if !is_default {
-                paths.insert(path.to_owned());
-            }
-        }
-    }
+/// Decodes an input, and encodes it again.
+pub(crate) fn rewrite_input<D: Declaration>(bytes: &[u8]) -> Option<Vec<u8>> {
+    EncodeBuffer::new().encode(InputChecker::<D>::new().decode(bytes).ok()?).ok().map(<[u8]>::to_vec)
 }
 
 /// Checks that inputs can be decoded. It decodes them all into one scratch event, which it creates on first

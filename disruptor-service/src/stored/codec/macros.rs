@@ -31,9 +31,9 @@ macro_rules! stored_as_json {
 
 /// Like [`stored_as_json!`], with the compact binary format [postcard](https://docs.rs/postcard).
 ///
-/// The format stores neither names nor types. You can rename fields and variants, and add variants at the end
-/// of an enum. Any other change, even a new field with `#[serde(default)]`, makes older data unreadable or
-/// changes its meaning. To change a type, wrap it in an enum from the start, and add a variant.
+/// The format stores neither names nor types. You can add variants at the end of an enum, and widen integers.
+/// A service refuses a build with any other change, even a new field with `#[serde(default)]`. To change a
+/// type, wrap it in an enum from the start, and add a variant.
 ///
 /// A service refuses to store a value that wouldn't read back the same. In this format, these are types with
 /// serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`, a `serde_json::Value`, and nesting of more
@@ -79,6 +79,18 @@ macro_rules! state_as_binary {
 
 #[doc(hidden)]
 #[macro_export]
+macro_rules! __stored_type {
+    ($format:ident, $type:ty) => {{
+        use $crate::__private::codec as __codec;
+        static __TYPE: ::std::sync::LazyLock<__codec::StoredType> = ::std::sync::LazyLock::new(|| {
+            __codec::StoredType::$format(__codec::Shape::of::<$type>(__codec::ShapeFormat::$format))
+        });
+        ::std::clone::Clone::clone(&*__TYPE)
+    }};
+}
+
+#[doc(hidden)]
+#[macro_export]
 macro_rules! __stored_as {
     ($format:ident, $encode:ident, $type:ty) => {
         impl $crate::Encode for $type {
@@ -101,14 +113,8 @@ macro_rules! __stored_as {
             for<'disruptor> $type: $crate::__private::codec::JsonSchema,
         {
             #[inline]
-            fn stored_type(
-                direction: $crate::__private::codec::Direction,
-            ) -> $crate::__private::codec::StoredType {
-                use $crate::__private::codec as __codec;
-                __codec::StoredType::of::<Self>(
-                    <__codec::$format as __codec::Format>::layout::<Self>(),
-                    direction,
-                )
+            fn codec() -> $crate::__private::codec::Codec {
+                $crate::__private::codec::Codec::new(<Self as $crate::__private::codec::Shaped>::stored_type)
             }
 
             #[inline]
@@ -119,6 +125,27 @@ macro_rules! __stored_as {
                 use $crate::__private::codec as __codec;
                 let value: Self = <__codec::$format as __codec::Format>::read(stored)?;
                 <__codec::Json as __codec::Format>::write(&value, into)
+            }
+        }
+
+        impl $crate::__private::codec::Shaped for $type {
+            fn stored_type() -> $crate::__private::codec::StoredType {
+                $crate::__stored_type!($format, $type)
+            }
+
+            fn check_binary(
+                stored: &[u8],
+                reader: &$crate::__private::codec::Shape,
+            ) -> ::std::result::Result<(), $crate::__private::codec::Mismatch> {
+                $crate::__private::codec::check_binary::<$crate::__private::codec::$format, $type>(
+                    stored, reader,
+                )
+            }
+
+            fn ignored_field(sent: &[u8], stored: &[u8]) -> ::std::option::Option<::std::string::String> {
+                $crate::__private::codec::ignored_field::<$crate::__private::codec::$format, $type>(
+                    sent, stored,
+                )
             }
         }
 
@@ -185,9 +212,8 @@ macro_rules! __state_as {
                     ::std::result::Result::Ok(())
                 }
 
-                #[inline]
-                fn layout() -> ::std::option::Option<$crate::__private::codec::Layout> {
-                    <$crate::__private::codec::$format as $crate::__private::codec::Format>::layout::<Self>()
+                fn stored_type() -> $crate::__private::codec::StoredType {
+                    $crate::__stored_type!($format, $type)
                 }
 
                 fn on_timer(&mut self, id: u64, context: &mut $crate::Context) {

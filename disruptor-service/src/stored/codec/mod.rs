@@ -25,6 +25,7 @@ use std::cell::Cell;
 use std::io::Write;
 
 use disruptor_journal::{BoxError, Encode, EncodeBuffer, Encoder};
+use disruptor_shape::{Mismatch, Shape};
 use fingerprint::Walk;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -32,7 +33,7 @@ use serde::de::DeserializeOwned;
 use crate::base::sync::catch_panic;
 
 pub use binary::Binary;
-pub(crate) use input::{InputChecker, encode_input, ignored_field, is_same_input};
+pub(crate) use input::{InputChecker, encode_input, is_same_input, rewrite_input};
 pub use json::Json;
 pub use trace::Trace;
 
@@ -49,13 +50,6 @@ pub trait Format {
 
     /// Decodes exactly one value.
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError>;
-
-    /// Returns the order and the widths of a type's fields, if the format depends on those in addition to the
-    /// type's JSON Schema. JSON doesn't, and returns `None`.
-    #[must_use]
-    fn layout<T: DeserializeOwned>() -> Option<crate::stored::contract::Layout> {
-        None
-    }
 
     /// Says why a value doesn't read back, and how to fix that. `read` is the result of decoding it.
     fn explain(written: &Trace, read: Result<&Trace, &str>) -> String;
@@ -213,6 +207,32 @@ pub(crate) fn encode_and_check_reply<'b>(
 ) -> Result<&'b [u8], String> {
     let encoded = catch_panic(move || with_read_back(|| buffer.encode(reply)))?;
     encoded.map_err(|error| error.to_string())
+}
+
+/// Implements [`Shaped::check_binary`](super::contract::Shaped::check_binary).
+pub fn check_binary<F: Format, T: Serialize + DeserializeOwned>(
+    stored: &[u8],
+    reader: &Shape,
+) -> Result<(), Mismatch> {
+    if F::IS_HUMAN_READABLE {
+        return Ok(());
+    }
+    reader.check_binary(&F::read::<T>(stored).map_err(serde::ser::Error::custom)?)
+}
+
+/// Implements [`Shaped::ignored_field`](super::contract::Shaped::ignored_field).
+#[inline]
+pub fn ignored_field<F: Format, T: Serialize + DeserializeOwned>(
+    sent: &[u8],
+    stored: &[u8],
+) -> Option<String> {
+    let find =
+        |kept| disruptor_shape::ignored_field(sent, kept, &|it| Json::read::<T>(it).is_ok(), &|_, _| false);
+    if F::IS_HUMAN_READABLE {
+        find(stored)
+    } else {
+        find(&serde_json::to_vec(&F::read::<T>(stored).ok()?).ok()?)
+    }
 }
 
 /// Implements `State::save`.

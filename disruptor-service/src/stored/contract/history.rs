@@ -1,4 +1,4 @@
-//! The schemas of all builds that have written data, and whether a build can read all of them.
+//! The types of all builds that have written data, and whether a build can read all of them.
 //!
 //! A *part* of a contract is one type whose values are stored, such as the input or a stage's state. A *path*
 //! names a place in a part's type. A *break* is a change at a path that keeps a new type from reading old
@@ -6,15 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use disruptor_shape::{Breaks, Shape, ignored_field};
 use serde::{Deserialize, Serialize};
 
-use super::json::{self, Breaks, OldData};
-use super::{Contract, Direction, StoredType};
+use super::{Contract, StoredType};
+use crate::stored::message::Input;
 
 /// The name of the part for a stage's state is this prefix, followed by the stage.
 pub(crate) const STATE_PREFIX: &str = "state.";
 
 pub(crate) const INPUT: &str = "input";
+pub(crate) const REPLY: &str = "reply";
 pub(crate) const RAW_INPUT: &str = "raw_input";
 
 /// The maximum number of changes that a refusal lists.
@@ -26,10 +28,8 @@ const MAX_LISTED_BREAKS: usize = 10;
 pub(crate) struct History(pub(crate) BTreeMap<String, Vec<RecordedType>>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-// The error for a damaged contract file shows this text.
-#[serde(expecting = "struct Written")]
 pub(crate) struct RecordedType {
-    #[serde(flatten)]
+    #[serde(rename = "type")]
     stored: StoredType,
     /// The breaks of this type's data that later builds have confirmed, each as its path and its reason.
     /// Reasons are compared as text, so rewording a reason makes users confirm that break again.
@@ -51,15 +51,32 @@ impl History {
         self.0.is_empty()
     }
 
-    /// Returns true if the newest input type in the history differs from the one in this build's `contract`,
-    /// as after a rollback. The log may then hold inputs with fields that this build would ignore.
-    pub(crate) fn newest_input_differs_from(&self, contract: &Contract) -> bool {
-        let Some((_, input_type_for)) = contract.parts.iter().find(|(name, _)| *name == INPUT) else {
-            return false;
-        };
-        let Some(newest_recorded) = self.0.get(INPUT).and_then(|types| types.last()) else { return false };
-        let own_type = input_type_for(Direction::Written);
-        own_type != newest_recorded.stored
+    /// Returns the check that stored values of a part need, if they may have fields that this build would
+    /// ignore: after a rollback, or if serde hides some fields. `key` is the part's key in the history.
+    pub(crate) fn field_check(&self, contract: &Contract, name: &str, key: &str) -> Option<FieldCheck> {
+        let own = contract.stored_type(name)?;
+        let types = self.0.get(key)?;
+        let (earlier, own_and_later) = types.split_at(types.iter().position(|it| it.stored == own)?);
+        let later = &own_and_later[1..];
+        let shapes = own.json();
+        if shapes.is_empty() || later.is_empty() && !shapes.into_iter().any(Shape::hides_fields) {
+            return None;
+        }
+        let removed = earlier.iter().flat_map(|it| it.stored.fields()).flat_map(|field| field.names.clone());
+        let removed = removed.filter(|name| !own.fields().any(|field| field.names.contains(name)));
+        let confirmed = contract.accepted_paths.iter().filter(|path| path.starts_with(name));
+        let mut defaults = BTreeSet::new();
+        for field in later.iter().flat_map(|it| it.stored.fields()) {
+            defaults
+                .extend(field.names.iter().filter_map(|name| Some((name.clone(), field.default.clone()?))));
+        }
+        Some(FieldCheck {
+            name: name.to_owned(),
+            dropped: removed
+                .chain(confirmed.filter_map(|it| Some(it.rsplit_once('.')?.1.to_owned())))
+                .collect(),
+            defaults,
+        })
     }
 
     /// Adds the types in a build's `contract` to the history. `key_of` turns a name in the contract, such as
@@ -74,9 +91,8 @@ impl History {
         rollback: Rollback,
     ) -> Result<(), String> {
         let mut admission = Admission { contract, rollback, refused: BTreeMap::new() };
-        for (name, type_for) in &contract.parts {
-            let new =
-                NewType { name, written: type_for(Direction::Written), read: type_for(Direction::Read) };
+        for (name, codec) in &contract.parts {
+            let new = NewType { name, stored: (codec.stored_type)() };
             let types = self.0.entry(key_of(name)).or_default();
             admission.check(&new, types);
             record_as_current(new, types);
@@ -85,14 +101,47 @@ impl History {
     }
 }
 
+/// Finds the fields of stored JSON that this build would lose.
+#[derive(Clone, Debug)]
+pub(crate) struct FieldCheck {
+    /// The part's name.
+    name: String,
+    /// The names of the fields that were removed on purpose.
+    dropped: BTreeSet<String>,
+    /// The fields of later builds, each with the JSON that leaves it unset.
+    defaults: BTreeSet<(String, String)>,
+}
+
+impl FieldCheck {
+    /// `rewrite` decodes bytes, and encodes the value again. Bytes that it can't decode pass.
+    #[cold]
+    pub(crate) fn run(
+        &self,
+        stored: &[u8],
+        rewrite: impl Fn(&[u8]) -> Option<Vec<u8>>,
+    ) -> Result<(), String> {
+        let (prefix, json) = Input::prefix_and_value(stored);
+        let Some(kept) = rewrite(stored) else { return Ok(()) };
+        let reads = |json: &[u8]| rewrite(&[prefix, json].concat()).is_some();
+        let may_lose = |name: &str, value: &str| {
+            self.dropped.contains(name) || self.defaults.contains(&(name.to_owned(), value.to_owned()))
+        };
+        let Some(field) = ignored_field(json, &kept[prefix.len()..], &reads, &may_lose) else {
+            return Ok(());
+        };
+        let path = format!("{}{field}", self.name);
+        Err(format!(
+            "this build would ignore `{path}`, which another build has stored; to drop it, call \
+             `accept_type_change({path:?})`"
+        ))
+    }
+}
+
 /// The type that the new build has for one part of its contract.
 struct NewType<'a> {
     /// The part's name, such as `input`.
     name: &'a str,
-    /// The schema of what the type writes. The history records this one.
-    written: StoredType,
-    /// The schema of what the type accepts, which may be more, such as a missing field.
-    read: StoredType,
+    stored: StoredType,
 }
 
 impl NewType<'_> {
@@ -102,20 +151,7 @@ impl NewType<'_> {
     }
 
     fn is_among(&self, types: &[RecordedType]) -> bool {
-        types.iter().any(|old| old.stored == self.written)
-    }
-
-    /// Returns the changes that keep this type from reading the data of the type `old`.
-    ///
-    /// `is_direct_predecessor` means that `old` comes directly before this type in the history. A field that
-    /// may have been renamed then counts as such a change too.
-    fn breaks(&self, old: &StoredType, is_direct_predecessor: bool) -> Breaks {
-        let mut breaks = Breaks::new();
-        if *old != self.written {
-            let data = OldData { is_direct_predecessor, is_written_by_clients: self.is_raw_input() };
-            compare(old, &self.read, self.name, data, &mut breaks);
-        }
-        breaks
+        types.iter().any(|old| old.stored == self.stored)
     }
 }
 
@@ -136,7 +172,7 @@ impl Admission<'_> {
         for (index, old) in self.types_to_compare(new, types).iter_mut().enumerate() {
             let is_last = index + 1 == type_count;
             let is_direct_predecessor = is_last && will_be_appended;
-            let breaks = new.breaks(&old.stored, is_direct_predecessor);
+            let breaks = old.stored.breaks(&new.stored, is_direct_predecessor, new.name);
             self.judge(breaks, old, &all_confirmed);
         }
     }
@@ -161,7 +197,7 @@ impl Admission<'_> {
         // misread that type's data, and recovery would see no error. Without `confirmed_breaks`, the later
         // types only allow more values.
         let is_safe_rollback =
-            |old: &RecordedType| old.stored == new.written && old.confirmed_breaks.is_empty();
+            |old: &RecordedType| old.stored == new.stored && old.confirmed_breaks.is_empty();
         match types.iter().position(is_safe_rollback) {
             Some(rollback_target) => &mut types[..rollback_target],
             None => types,
@@ -189,10 +225,10 @@ impl Admission<'_> {
 /// Records that data of the `new` type is written from now on. `types` lists the type's earlier versions.
 fn record_as_current(new: NewType<'_>, types: &mut Vec<RecordedType>) {
     if !new.is_among(types) {
-        types.push(RecordedType { stored: new.written, confirmed_breaks: Breaks::new() });
+        types.push(RecordedType { stored: new.stored, confirmed_breaks: Breaks::new() });
         return;
     }
-    for old in types.iter_mut().filter(|old| old.stored == new.written) {
+    for old in types.iter_mut().filter(|old| old.stored == new.stored) {
         // This is a rollback to `old`, so more data of that type will be written. The user's confirmations
         // cover only the data written so far, so a later build must confirm its breaks again.
         old.confirmed_breaks.clear();
@@ -235,33 +271,4 @@ fn fail_if_any(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
          stored, call `accept_type_change({confirmation:?})`",
         listed.join("; ")
     ))
-}
-
-/// Adds to `breaks` each change that keeps the new type from reading the old type's data. `path` is where the
-/// two types are in the contract, and `data` holds facts about the old data that its schema lacks.
-fn compare(old: &StoredType, new: &StoredType, path: &str, data: OldData, breaks: &mut Breaks) {
-    match (old, new) {
-        (StoredType::Json(old), StoredType::Json(new)) => breaks.extend(json::compare(old, new, path, data)),
-        // A binary (postcard) type has a layout and a JSON Schema, and both must be compatible. The layout
-        // has the positions and widths of the fields, and the schema says which values the type accepts.
-        (StoredType::Binary(old, old_schema), StoredType::Binary(new, new_schema)) => {
-            breaks.extend(json::compare(old_schema, new_schema, path, data));
-            breaks.extend(old.compare(new, path));
-        }
-        (StoredType::Result(old), StoredType::Result(new)) => {
-            for (index, side) in ["Ok", "Err"].into_iter().enumerate() {
-                compare(&old[index], &new[index], &format!("{path}.{side}"), data, breaks);
-            }
-        }
-        (StoredType::Plain(old), StoredType::Plain(new)) if old == new => {}
-        (old, new) => {
-            let [old, new] = [old, new].map(|stored_type| match stored_type {
-                StoredType::Json(_) => "JSON".to_owned(),
-                StoredType::Binary(..) => "postcard".to_owned(),
-                StoredType::Plain(name) => format!("`{name}`"),
-                StoredType::Result(_) => "a `Result`".to_owned(),
-            });
-            breaks.insert(path.to_owned(), format!("is stored as {old}, and is now {new}"));
-        }
-    }
 }

@@ -1,26 +1,21 @@
-//! A service's contract: the schemas of its types.
+//! A service's contract: the shapes of its stored types, and the schemas that it publishes.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `history` | the stored schemas, and whether a build can read all of them |
-//! | `json` | compares two JSON Schemas |
-//! | `layout` | compares two types of the binary codec, whose order of fields no JSON Schema shows |
-//! | `trace` | finds such a layout |
+//! | `types` | how one type is stored |
+//! | `history` | the types of all builds, and whether a build can read all of them |
 
 mod history;
-mod json;
-mod layout;
-mod trace;
+mod types;
 
 use disruptor_journal::{BoxError, Decode};
-use schemars::generate::SchemaSettings;
-use schemars::transform::RecursiveTransform;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
-pub(crate) use history::{History, INPUT, RAW_INPUT, Rollback, STATE_PREFIX};
-pub use layout::Layout;
+pub(crate) use history::{FieldCheck, History, INPUT, RAW_INPUT, REPLY, Rollback, STATE_PREFIX};
+pub use types::{Codec, CodecOf, OwnCodec, Shaped, StoredType};
+
+use crate::base::declaration::Declaration;
+use crate::stored::message::Input;
 
 /// Adds a type to a generator's definitions, and returns the schema that refers to it.
 pub type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
@@ -28,12 +23,10 @@ pub type SchemaFn = fn(&mut SchemaGenerator) -> Schema;
 /// Appends a stored value as JSON.
 pub type WriteJson = fn(&[u8], &mut Vec<u8>) -> Result<(), BoxError>;
 
-const DOCUMENTING_KEYWORDS: [&str; 8] =
-    ["title", "description", "examples", "default", "deprecated", "readOnly", "writeOnly", "$schema"];
+/// The codecs of the input and the reply, and those of the states, each with its stage's index.
+pub type Codecs = ([Codec; 2], Vec<(usize, Codec)>);
 
-type Describe = fn(Direction) -> StoredType;
-
-/// The types that a service publishes.
+/// The types that a service publishes and stores.
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct Contract {
@@ -50,55 +43,8 @@ pub struct Contract {
     /// The private messages.
     pub message: Option<SchemaFn>,
     /// The stored types, each with the name that begins its paths.
-    pub(crate) parts: Vec<(String, Describe)>,
+    pub(crate) parts: Vec<(String, Codec)>,
     pub(crate) accepted_paths: Vec<String>,
-}
-
-/// A type can accept more than it writes, such as a missing field.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[doc(hidden)]
-pub enum Direction {
-    /// What the type writes.
-    Written,
-    /// What the type accepts.
-    Read,
-}
-
-/// Describes the stored bytes of a type. `docs/reference/formats.md` specifies its JSON.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-#[doc(hidden)]
-pub enum StoredType {
-    /// A JSON Schema.
-    Json(Value),
-    /// Postcard, and the JSON Schema of the same type.
-    Binary(Layout, Value),
-    /// The name of a type that the journal encodes itself.
-    Plain(String),
-    /// A `Result`.
-    Result(Box<[StoredType; 2]>),
-}
-
-impl StoredType {
-    /// Describes how `T` is stored: as postcard with this `layout`, or as JSON if `layout` is `None`.
-    /// `direction` chooses between the schema of what `T` writes and that of what it accepts.
-    #[must_use]
-    pub fn of<T: JsonSchema>(layout: Option<Layout>, direction: Direction) -> Self {
-        // Remove the documentation from the schema. It changes often, and says nothing about the data.
-        let strip = RecursiveTransform(|schema: &mut Schema| {
-            for keyword in DOCUMENTING_KEYWORDS {
-                schema.remove(keyword);
-            }
-        });
-        let settings = SchemaSettings::draft2020_12().with_transform(strip);
-        // By default, schemars describes what a type accepts.
-        let settings = if direction == Direction::Written { settings.for_serialize() } else { settings };
-        let schema = settings.into_generator().into_root_schema_for::<T>().to_value();
-        match layout {
-            Some(layout) => Self::Binary(layout, schema),
-            None => Self::Json(schema),
-        }
-    }
 }
 
 /// A stored type with a schema. [`stored_as_json!`](crate::stored_as_json) and
@@ -111,8 +57,8 @@ impl StoredType {
 pub trait StoredSchema: JsonSchema + Sized {
     #[doc(hidden)]
     #[must_use]
-    fn stored_type(direction: Direction) -> StoredType {
-        StoredType::of::<Self>(None, direction)
+    fn codec() -> Codec {
+        Codec::OWN
     }
 
     /// Appends a stored value as the JSON that the schema describes.
@@ -124,8 +70,8 @@ pub trait StoredSchema: JsonSchema + Sized {
 }
 
 impl<T: StoredSchema, E: StoredSchema> StoredSchema for Result<T, E> {
-    fn stored_type(direction: Direction) -> StoredType {
-        StoredType::Result(Box::new([T::stored_type(direction), E::stored_type(direction)]))
+    fn codec() -> Codec {
+        Codec::new(|| StoredType::Result(Box::new([(T::codec().stored_type)(), (E::codec().stored_type)()])))
     }
 
     fn write_json(stored: &[u8], into: &mut Vec<u8>) -> Result<(), BoxError> {
@@ -146,11 +92,13 @@ impl<T: StoredSchema, E: StoredSchema> StoredSchema for Result<T, E> {
     }
 }
 
+impl<C: StoredSchema, M> StoredSchema for Input<C, M> {}
+
 macro_rules! plain {
     ($($type:ty),*) => {$(
         impl StoredSchema for $type {
-            fn stored_type(_: Direction) -> StoredType {
-                StoredType::Plain(stringify!($type).to_owned())
+            fn codec() -> Codec {
+                Codec::new(Self::stored_type)
             }
 
             fn write_json(stored: &[u8], into: &mut Vec<u8>) -> Result<(), BoxError> {
@@ -165,9 +113,31 @@ macro_rules! plain {
 plain!((), String, Vec<u8>, u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64);
 
 impl Contract {
-    /// Adds a stored type under a name such as `reply`, in place of any earlier type with that name.
-    pub(crate) fn add(&mut self, name: &str, stored: Describe) {
+    /// Returns a contract with the types that a declaration names.
+    pub(crate) fn of<D: Declaration>((input_and_reply, states): Codecs) -> Self {
+        let named = [INPUT, REPLY].map(str::to_owned).into_iter().zip(input_and_reply);
+        let states =
+            states.iter().map(|(stage, it)| (format!("{STATE_PREFIX}{}", D::STAGES[*stage].name), *it));
+        Self { parts: named.chain(states).collect(), ..Self::default() }
+    }
+
+    /// Adds a stored type under a name such as `output`, in place of any earlier type with that name.
+    pub(crate) fn add(&mut self, name: &str, codec: Codec) {
         self.parts.retain(|(known, _)| known != name);
-        self.parts.push((name.to_owned(), stored));
+        self.parts.push((name.to_owned(), codec));
+    }
+
+    pub(crate) fn codec(&self, name: &str) -> Option<Codec> {
+        self.parts.iter().find(|(known, _)| known == name).map(|(_, codec)| *codec)
+    }
+
+    pub(crate) fn stored_type(&self, name: &str) -> Option<StoredType> {
+        self.codec(name).map(|codec| (codec.stored_type)())
+    }
+
+    /// Returns the stored types of the input and the reply.
+    #[must_use]
+    pub fn call_types(&self) -> [StoredType; 2] {
+        [INPUT, REPLY].map(|name| self.stored_type(name).unwrap_or(StoredType::Own))
     }
 }

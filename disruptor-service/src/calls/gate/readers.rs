@@ -1,0 +1,116 @@
+//! Keeps an input out of the log unless every voter reads it as the same value.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use disruptor_shape::{Mismatch, Shape, ignored_field};
+
+use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
+use crate::stored::codec::is_same_input;
+use crate::stored::contract::{Codec, INPUT, StoredType};
+use crate::stored::message::Input;
+
+pub(crate) struct Readers {
+    own: StoredType,
+    /// The voters whose input type differs from this build's.
+    others: Vec<(String, StoredType)>,
+    codec: Codec,
+    is_same_input: fn(&[u8], &[u8]) -> bool,
+}
+
+impl Readers {
+    /// Returns `None` if no input needs a check.
+    pub(crate) fn new<'a, D: Declaration>(
+        own: &StoredType,
+        codec: Codec,
+        voters: impl Iterator<Item = (&'a String, &'a StoredType)>,
+    ) -> Option<Arc<Self>> {
+        let differing = voters.filter(|(_, input)| *input != own);
+        let others: Vec<_> = differing.map(|(name, input)| (name.clone(), input.clone())).collect();
+        let is_needed = !others.is_empty() || matches!(own, StoredType::Input(_));
+        is_needed
+            .then(|| Arc::new(Self { own: own.clone(), others, codec, is_same_input: is_same_input::<D> }))
+    }
+
+    /// Like [`admit`](Self::admit), and refuses what only services may send.
+    pub(crate) fn admit_call<'a>(&self, input: &'a [u8]) -> Result<Cow<'a, [u8]>, CallError> {
+        if let (StoredType::Input(_), Input::Message(_)) = (&self.own, Input::split(input)) {
+            let reason = "only a service can send a message: send it through a channel".to_owned();
+            return Err(CallError::Invalid { reason });
+        }
+        self.admit(input).map_err(|reason| CallError::Invalid { reason })
+    }
+
+    /// Returns the bytes to log. They lack the fields that a voter doesn't know, if those have their defaults.
+    pub(crate) fn admit<'a>(&self, input: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
+        let mut input = Cow::Borrowed(input);
+        for (voter, theirs) in &self.others {
+            let refuse = |mismatch: Mismatch| {
+                format!(
+                    "the server `{voter}` runs another build, for which {}: send this call once all servers \
+                     run the same build",
+                    mismatch.of(INPUT)
+                )
+            };
+            if let Some(trimmed) = self.fit(&input, &self.own, theirs).map_err(refuse)? {
+                input = Cow::Owned(trimmed);
+            }
+        }
+        Ok(input)
+    }
+
+    /// Returns other bytes for the same input, if `theirs` needs them.
+    fn fit(&self, input: &[u8], own: &StoredType, theirs: &StoredType) -> Result<Option<Vec<u8>>, Mismatch> {
+        let (prefix, value) = Input::prefix_and_value(input);
+        let part = usize::from(!prefix.is_empty());
+        match (own, theirs) {
+            _ if own == theirs => Ok(None),
+            (StoredType::Input(own), StoredType::Input(theirs)) => self.fit(input, &own[part], &theirs[part]),
+            (StoredType::Input(_), _) if !prefix.is_empty() => Err(unknown(".Message".to_owned())),
+            (StoredType::Input(own), _) => self.fit(input, &own[0], theirs),
+            (_, StoredType::Input(theirs)) => self.fit(input, own, &theirs[0]),
+            (StoredType::Json(own), StoredType::Json(theirs)) => {
+                let trimmed = theirs.trim(value, own)?;
+                let whole = [prefix, &trimmed].concat();
+                if (self.is_same_input)(input, &whole) {
+                    Ok(Some(whole))
+                } else {
+                    Err(lost(own, value, &trimmed))
+                }
+            }
+            (StoredType::Binary(_), StoredType::Binary(theirs)) => {
+                (self.codec.check_binary)(input, theirs).map(|()| None)
+            }
+            // Each build parses such an input itself, so both must see the same fields.
+            (StoredType::Raw(own), StoredType::Raw(theirs)) => {
+                match (own.trim(input, own), theirs.trim(input, own)) {
+                    (Ok(ours), Ok(their)) if ours != their => {
+                        Err(if ours.len() > their.len() { lost(own, &ours, &their) } else { differs() })
+                    }
+                    (Ok(_), Err(mismatch)) => Err(mismatch),
+                    (Err(_), Ok(_)) => Err(differs()),
+                    _ => Ok(None),
+                }
+            }
+            // The user has confirmed that the other codec reads these bytes.
+            _ => Ok(None),
+        }
+    }
+}
+
+fn unknown(path: String) -> Mismatch {
+    Mismatch { path, reason: "is unknown".to_owned() }
+}
+
+fn differs() -> Mismatch {
+    Mismatch { path: String::new(), reason: "has fields or variants that this build doesn't know".to_owned() }
+}
+
+/// Names a field that is set in `json`, and that `trimmed` lacks.
+fn lost(own: &Shape, json: &[u8], trimmed: &[u8]) -> Mismatch {
+    let is_unset = |name: &str, value: &str| {
+        own.fields().any(|it| it.names.iter().any(|own| own == name) && it.default.as_deref() == Some(value))
+    };
+    unknown(ignored_field(json, trimmed, &|_| true, &is_unset).unwrap_or_default())
+}

@@ -1,0 +1,92 @@
+//! The builds that a service's voters run. The leader keeps them in a note of the log, so that the next leader
+//! also knows those of absent voters.
+
+use std::any::type_name;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::sync::LazyLock;
+
+use disruptor_engine::Stream;
+use serde::{Deserialize, Serialize};
+
+use super::contract::{Contract, INPUT, RAW_INPUT, StoredType};
+use super::hashes;
+use super::source::Source;
+use crate::base::failure::{Failure, FailureKind};
+use crate::base::status::BuildStatus;
+
+pub(crate) const NOTE: &str = "builds";
+
+/// Identifies this executable by its size and its start, where linkers put a hash of the whole file.
+static EXECUTABLE: LazyLock<u64> = LazyLock::new(|| {
+    let hash = || {
+        let file = File::open(std::env::current_exe()?)?;
+        let mut start = Vec::new();
+        (&file).take(64 << 10).read_to_end(&mut start)?;
+        io::Result::Ok(hashes::add(file.metadata()?.len(), &start))
+    };
+    hash().unwrap_or_default()
+});
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Build {
+    /// Differs if the code may differ.
+    pub(crate) program: u32,
+    pub(crate) version: u32,
+    /// A hash of the version and the types. Builds with the same id save the same bytes for a state.
+    pub(crate) id: u32,
+    pub(crate) input: StoredType,
+}
+
+impl Build {
+    pub(crate) fn new<D>(version: u32, contract: &Contract) -> Self {
+        let types: Vec<_> = contract.parts.iter().map(|(_, codec)| (codec.stored_type)()).collect();
+        let id = hashes::add(version.into(), &serde_json::to_vec(&types).expect("its keys are strings"));
+        let input = contract.stored_type(RAW_INPUT).or_else(|| contract.stored_type(INPUT));
+        Self {
+            program: hashes::add(*EXECUTABLE ^ id, type_name::<D>().as_bytes()) as u32,
+            version,
+            id: id as u32,
+            input: input.unwrap_or(StoredType::Own),
+        }
+    }
+
+    pub(crate) fn status(&self) -> BuildStatus {
+        BuildStatus { program: self.program, version: self.version }
+    }
+}
+
+/// `docs/reference/formats.md` specifies the fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Builds {
+    /// The program of the last leader.
+    pub(crate) leader: Option<u32>,
+    /// The last build whose id all voters have had.
+    pub(crate) common: Option<Build>,
+    /// `None` until a voter has told its build.
+    pub(crate) voters: BTreeMap<String, Option<Build>>,
+}
+
+impl Builds {
+    pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
+        let Some(note) = log.note(NOTE).map_err(Failure::storage)? else { return Ok(Self::default()) };
+        let unknown = |_| Failure::new(FailureKind::Version, "the recorded builds have an unknown format");
+        serde_json::from_slice(&note).map_err(unknown)
+    }
+
+    pub(crate) fn save(&self, log: &Stream) -> Result<(), Failure> {
+        log.save_note(NOTE, &serde_json::to_vec(self).map_err(Failure::storage)?).map_err(Failure::storage)
+    }
+
+    /// Returns the programs that may take over from the last leader, including its own.
+    pub(crate) fn programs(&self) -> impl Iterator<Item = u32> {
+        self.leader.into_iter().chain(self.voters.values().flatten().map(|build| build.program))
+    }
+
+    /// Returns the input type of each voter. One that hasn't told its build is taken to have the common one.
+    pub(crate) fn input_types(&self) -> impl Iterator<Item = (&String, &StoredType)> {
+        let known = self.voters.iter().map(|(name, build)| (name, build.as_ref().or(self.common.as_ref())));
+        known.filter_map(|(name, build)| Some((name, &build?.input)))
+    }
+}
