@@ -17,6 +17,49 @@ impl Shape {
     pub fn check_binary(&self, value: &(impl Serialize + ?Sized)) -> Checked {
         check(Within::root(self), value)
     }
+
+    /// Checks that `reader` never reads this shape's postcard as another value. Unlike with
+    /// [`breaks`](Self::breaks), it may fail to read a value, such as a variant that was added at the end.
+    ///
+    /// # Errors
+    /// Fails at the first part that it could read as something else.
+    pub fn check_binary_reader(&self, reader: &Self) -> Checked {
+        let members = |own: &[Member], read: &[Member]| {
+            own.iter().zip(read).try_for_each(|(own, read)| {
+                if !own.names.iter().any(|name| read.is_named(name)) {
+                    let reason = format_args!("would be read as `{}`", read.name());
+                    return Err(Mismatch::new(reason).inside(own.name()));
+                }
+                own.shape.check_binary_reader(&read.shape).map_err(|it| it.inside(own.name()))
+            })
+        };
+        match (self, reader) {
+            (Self::Hidden, _) => Ok(()),
+            _ if self == reader => Ok(()),
+            (Self::Scalar(own) | Self::Checked(own, _), Self::Scalar(read) | Self::Checked(read, _))
+                if own == read || own.shares_varint_with(*read) =>
+            {
+                Ok(())
+            }
+            (Self::Option(own), Self::Option(read))
+            | (Self::List(own) | Self::Set(own), Self::List(read) | Self::Set(read)) => {
+                own.check_binary_reader(read)
+            }
+            (Self::Map(own_key, own), Self::Map(read_key, read)) => {
+                own_key.check_binary_reader(read_key).and_then(|()| own.check_binary_reader(read))
+            }
+            (Self::Tuple(own), Self::Tuple(read)) if own.len() == read.len() => {
+                own.iter().zip(read).try_for_each(|(own, read)| own.check_binary_reader(read))
+            }
+            (Self::Struct { fields: own, .. }, Self::Struct { fields: read, .. }) => {
+                members(own, read)?;
+                let extra = own.get(read.len()).or(read.get(own.len()));
+                extra.map_or(Ok(()), |it| Err(Mismatch::new("is in only one of the types").inside(it.name())))
+            }
+            (Self::Enum { variants: own, .. }, Self::Enum { variants: read, .. }) => members(own, read),
+            _ => Err(Mismatch::new(format_args!("is {self}, and would be read as {reader}"))),
+        }
+    }
 }
 
 #[inline]

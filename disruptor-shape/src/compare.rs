@@ -10,8 +10,8 @@ pub type Breaks = BTreeMap<String, String>;
 impl Shape {
     /// Returns each change that keeps `new` from reading this shape's values. All paths begin with `path`.
     ///
-    /// `is_next` says that no other type lies between the two, so that a field which replaces another one was
-    /// probably renamed.
+    /// `is_next` says that no other type lies between the two, so that both may run side by side, and a field
+    /// which replaces another one was probably renamed.
     #[must_use]
     pub fn breaks(&self, new: &Self, format: Format, is_next: bool, path: &str) -> Breaks {
         let mut comparison = Comparison { format, is_next, is_tried_first: false, breaks: Breaks::new() };
@@ -47,6 +47,9 @@ impl Comparison {
             (Shape::Option(old), Shape::Option(new)) => self.compare(old, new, path),
             (_, Shape::Option(new)) if is_json && may_widen && !may_be_null(old) => {
                 self.compare(old, new, path)
+            }
+            (Shape::Set(_), Shape::List(_)) if self.is_next => {
+                self.refuse(path, "is stored as a set, and is now a list")
             }
             (Shape::List(old) | Shape::Set(old), Shape::List(new)) | (Shape::Set(old), Shape::Set(new)) => {
                 self.compare(old, new, &format!("{path}[]"));

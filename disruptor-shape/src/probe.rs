@@ -26,7 +26,7 @@ pub(crate) enum Sample {
     /// Makes the type say what it wants here.
     Hole,
     Null,
-    Bool,
+    Bool(bool),
     Number(u64),
     Text(String),
     Bytes(usize),
@@ -237,7 +237,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         match self.0 {
             Sample::Hole => visitor.visit_bytes(POISON),
             Sample::Null => visitor.visit_unit(),
-            Sample::Bool => visitor.visit_bool(true),
+            Sample::Bool(value) => visitor.visit_bool(*value),
             Sample::Number(number) => visitor.visit_u64(*number),
             Sample::Text(text) => visitor.visit_str(text),
             Sample::Bytes(length) => visitor.visit_bytes(&vec![0; *length]),

@@ -4,7 +4,6 @@ use std::fmt;
 use std::ops::{Not, RangeInclusive};
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 /// How a type's values are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,7 +71,7 @@ pub struct Member {
     /// Whether it is a field that JSON must have.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_required: bool,
-    /// The JSON of a missing field's value, if that is known.
+    /// The JSON of a missing field's value, or `?` if it can't be recorded. `None` if no value shows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default: Option<String>,
 }
@@ -149,15 +148,6 @@ impl Member {
     #[inline]
     pub(crate) fn is_named(&self, name: &str) -> bool {
         self.names.iter().any(|own| own == name)
-    }
-
-    /// Records a default, unless it may come from a clock or be random: a shape must be the same at each start.
-    pub(crate) fn set_default(&mut self, value: &Value) {
-        let is_constant = match value {
-            Value::Number(number) => number.as_f64().is_some_and(|number| number.abs() <= 1e6),
-            other => !other.to_string().contains(|c: char| c.is_ascii_digit()),
-        };
-        self.default = is_constant.then(|| value.to_string());
     }
 }
 

@@ -104,6 +104,13 @@ pub(crate) fn skip_obstacle<D: Declaration>(
     Ok(None)
 }
 
+/// Whether the log has the hash of this entry or of a later one.
+pub(super) fn is_hashed(log: &Stream, sequence: Sequence) -> Result<bool, Failure> {
+    let covers =
+        |_, entry: Entry<'_>| matches!(entry, Entry::Hashes(it) if hashes::end_of(it.bytes) > sequence);
+    Ok(log.find(sequence, covers)?.is_some())
+}
+
 /// Returns how far this server has answered, unless the log has become shorter than that.
 fn answered_in(log: &Stream) -> Option<Answered> {
     Answered::load(log).filter(|answered| answered.to <= log.next_sequence())
@@ -118,7 +125,7 @@ fn may_be_answered_elsewhere(log: &Stream, program: u32) -> Result<bool, Failure
     }
     // This server was the last leader if nobody has logged the hashes of later entries.
     let own = answered_in(log).filter(|answered| answered.is_complete);
-    own.map_or(Ok(true), |answered| is_handled_in_log(log, answered.to))
+    own.map_or(Ok(true), |answered| is_hashed(log, answered.to))
 }
 
 /// Fails if a machine has stopped with answered calls whose results nobody has recorded, and another program
@@ -142,7 +149,7 @@ pub(super) fn check_answers_are_known(
         false
     })?;
     match last_call {
-        Some(sequence) if !is_handled_in_log(log, sequence)? => {
+        Some(sequence) if !is_hashed(log, sequence)? => {
             let reason = "the machine has stopped before the results of the last calls were recorded, so this \
                           build's results may differ from the answers of the previous one";
             Err(Failure::new(FailureKind::Diverged, reason).at(sequence))

@@ -24,7 +24,7 @@ use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::HostWork;
 use disruptor_pipeline::Monitor;
 
-use super::checks::check_answers_are_known;
+use super::checks::{check_answers_are_known, is_hashed};
 use super::effects;
 use super::feeder::{Feeder, Replicate};
 use super::live::{Preconditions, Run};
@@ -248,6 +248,11 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let builds = Builds::load(log)?;
         let answered = Answered::load(log);
         check_answers_are_known(log, shared.build.program, &builds, answered, &decisions)?;
+        // The log's hashes locate a difference more exactly.
+        let answered = match answered {
+            Some(it) if it.to > decisions.accepted_below && !is_hashed(log, it.to - 1)? => Some(it),
+            _ => None,
+        };
 
         let (cursor, produced) = match &snapshot {
             Some(snapshot) => (snapshot.cursor, snapshot.produced),
@@ -392,7 +397,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             max_entry_bytes: self.log.max_event_bytes(),
             replays_from: self.manifest.replays_from,
             max_backlog: self.shared.config.max_backlog,
-            answered: self.answered.filter(|it| it.to > self.decisions.accepted_below),
+            answered: self.answered,
             answered_file: AnsweredFile::new(self.log),
         }
     }

@@ -27,6 +27,7 @@ use crate::base::sync::{catch_panic, lock};
 use crate::channels::{Batch, ChannelPorts};
 use crate::stages::machine::{Machine, ReadState, Results, show};
 use crate::stored::cause::Cause;
+use crate::stored::contract::Rollback;
 use crate::stored::entry::{Entry, MESSAGE_ENVELOPE_BYTES, Origin, OwnCall, SessionEntry};
 use crate::stored::outputs::Recipient;
 use crate::stored::position::Position;
@@ -95,6 +96,12 @@ impl<'a, D: Declaration> World<'a, D> {
         leader.machine.lead();
         lock(leader.machine.sessions()).lead(START_NANOS, service.config.grace_nanos());
         disk.manifest = Some(leader.machine.manifest().encode());
+        if is_old {
+            // A start on an empty log accepts any types.
+            let mut shapes = leader.machine.manifest().shapes.clone();
+            let admitted = shapes.admit(&service.config.contract, str::to_owned, Rollback::JudgedByTypes);
+            admitted.map_err(|reason| Found(Fault::Upgrade, reason))?;
+        }
         Ok(Self {
             checks,
             second_process,

@@ -231,7 +231,7 @@ impl<D: Declaration> Collector<D> {
         if let Some(answered) = self.setup.answered.take_if(|it| it.to == header.sequence + 1)
             && answered.time == header.time
         {
-            self.hashes.verify_answered(answered).map_err(|failure| stop(&self.ports, failure))?;
+            self.verify_answered(answered).map_err(|failure| stop(&self.ports, failure))?;
         }
         if end_of_batch {
             self.end_batch(header).map_err(|failure| stop(&self.ports, failure))?;
@@ -431,6 +431,14 @@ impl<D: Declaration> Collector<D> {
             self.contribute_to_snapshot(header)?;
         }
         Ok(())
+    }
+
+    /// Fails if this run has other results than an earlier one has answered.
+    #[cold]
+    fn verify_answered(&mut self, answered: Answered) -> Result<(), Failure> {
+        // The stored outputs may show which call it is.
+        let at = self.setup.writer.first_mismatch(answered.to).unwrap_or(answered.from);
+        self.hashes.verify_answered(answered).map_err(|failure| failure.at(at))
     }
 
     /// Handles the `Entry::Hashes` at this sequence, which holds the leader's hashes of earlier entries.

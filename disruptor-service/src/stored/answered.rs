@@ -6,7 +6,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
@@ -74,7 +74,9 @@ impl AnsweredFile {
         words[5] = XxHash64::oneshot(0, words[..5].as_flattened()).to_le_bytes();
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(File::options().write(true).create(true).truncate(false).open(&self.path)?),
+            none => none.insert(
+                File::options().write(true).create(true).truncate(false).mode(0o600).open(&self.path)?,
+            ),
         };
         file.write_all_at(words.as_flattened(), 0)?;
         if is_final { file.sync_data() } else { Ok(()) }

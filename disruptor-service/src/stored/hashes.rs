@@ -147,7 +147,7 @@ impl Hashes {
             return Ok(());
         }
         let reason = format!("a result before sequence {to} differs from what this server has answered");
-        Err(Failure::new(FailureKind::Diverged, reason).at(from))
+        Err(Failure::new(FailureKind::Diverged, reason))
     }
 
     /// Returns the first entry that is in no record that this replica has written, or has read from the log.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_service::{
-    BoxError, Builder, Context, Options, Sequence, Start, State, Stream, disruptor, stored_as_json,
+    BoxError, Context, Options, Sequence, Start, State, Stream, disruptor, stored_as_json,
 };
 use serde::{Deserialize, Serialize};
 use testkit::LONG;
@@ -127,8 +127,6 @@ disruptor! {
     notify(&reply: Reply, sequence) { effect };
     < journal -> (replicate, check) -> business -> notify >
 }
-
-pub(crate) type BankBuilder = Builder<Bank<(), ()>>;
 
 /// The sequences for which the effect has run.
 pub(crate) type Notified = Arc<Mutex<Vec<Sequence>>>;

@@ -77,7 +77,8 @@ fn a_skipped_call_says_so_when_it_is_resent_and_the_calls_around_it_count_once()
     let scratch = tempfile::tempdir().expect("a directory");
     let bank = bank().start(&scratch).expect("started");
     let mut client = Client::connect(&bank, 7, None).expect("connected");
-    let inputs = [Add(1, 1), Poison, Add(1, 1)].map(|it| client.0.encode(&it).expect("encoded").to_vec());
+    let inputs =
+        [Add(1, 1), Poison, Add(1, 1)].map(|it| client.0.encode(&it, None).expect("encoded").to_vec());
     let send = |client: &mut Client| {
         client.0.try_send(0, 0, std::time::Instant::now(), inputs.iter().map(Vec::as_slice)).expect("sent");
         client.receive(3)

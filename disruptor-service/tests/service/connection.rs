@@ -29,7 +29,7 @@ impl Client {
         acknowledged: u64,
         command: &Command,
     ) -> Result<(), CallError> {
-        let input = self.0.encode(command)?.to_vec();
+        let input = self.0.encode(command, None)?.to_vec();
         self.0.try_send(
             numbers.start,
             acknowledged,

@@ -7,8 +7,7 @@ use std::path::Path;
 
 use disruptor_journal::EncodeBuffer;
 use disruptor_service::{
-    Builder, Caller, Encode, FromBytes, StoredSchema, disruptor, state_as_binary, stored_as_binary,
-    stored_as_json,
+    Caller, Encode, FromBytes, StoredSchema, disruptor, state_as_binary, stored_as_binary, stored_as_json,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -21,16 +20,16 @@ disruptor! {
     < journal -> add >
 }
 
-#[derive(Clone, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Total(u64);
 state_as_binary!(Total);
 
-fn jar() -> Builder<Jar<()>> {
-    Jar { add: Total(0) }.service().schemas().state_schema::<Total, _>()
+fn jar() -> JarBuilder {
+    Jar { add: Total(0) }.service()
 }
 
 /// Starts a build, and makes a call, so that the log isn't empty.
-fn run(build: Builder<Jar<()>>, directory: &Path) -> Result<u64, String> {
+fn run(build: JarBuilder, directory: &Path) -> Result<u64, String> {
     Ok(build.start(directory).map_err(|error| error.to_string())?.call(&1).expect("a reply").value)
 }
 
@@ -86,7 +85,7 @@ fn no_change_that_breaks_json_is_accepted() {
             Some(T { a: Some(1), b: 2 }), "";
         { enum T { A, B(u8) } } T::B(1) => { enum T { C { c: u8 }, B(u8), D, A } } Some(T::B(1)), "";
         { #[serde(tag = "t")] enum T { A, B { b: u8 } } } T::A
-            => { #[serde(tag = "t")] enum T { C, B { b: f64 }, A { a: Option<u8> } } } Some(T::A { a: None }), "";
+            => { #[serde(tag = "t")] enum T { C, B { b: u64 }, A { a: Option<u8> } } } Some(T::A { a: None }), "";
         { struct T { next: Option<Box<T>>, by: BTreeMap<u8, u8> } } T { next: None, by: [(1, 2)].into() }
             => { struct T { next: Option<Box<T>>, by: BTreeMap<i64, u16> } } Some(T { next: None, by: [(1, 2)].into() }), "";
         { struct T { a: u32 } } T { a: 1 } => { struct T { a: u32, b: u8 } } None, "output.b";
@@ -102,33 +101,31 @@ fn no_change_that_breaks_json_is_accepted() {
         { struct T { a: String } } T { a: "ab".into() } => { struct T { a: char } } None, "output.a";
         { struct T { a: String } } T { a: "x".into() } => { struct T { a: E } enum E { Y } } None, "output.a";
         { enum T { A, B } } T::B => { enum T { A } } None, "output.B";
-        { enum T { A(u8) } } T::A(1) => { #[serde(tag = "t", content = "c")] enum T { A(u8) } } Some(T::A(1)), "output.t";
+        { enum T { A(u8) } } T::A(1) => { #[serde(tag = "t", content = "c")] enum T { A(u8) } } Some(T::A(1)), "output";
         { #[serde(tag = "t")] enum T { A { a: u64 } } } T::A { a: 1 } => { #[serde(tag = "t")] enum T { A { a: u128 } } }
             Some(T::A { a: 1 }), "output.A.a";
         { #[serde(untagged)] enum T { A(u8), B(u64) } } T::B(300) => { #[serde(untagged)] enum T { A(u16), B(u64) } }
-            Some(T::B(300)), "output";
+            Some(T::B(300)), "output.0";
         { enum T { Bid(Vec<B>) } struct B { sum: u64 } } T::Bid(vec![B { sum: 1 }])
             => { enum T { Bid(Vec<B>) } struct B { sum: String } } None, "output.Bid[].sum";
         { struct T(Vec<u8>); } T(vec![1, 1]) => { struct T(BTreeSet<u8>); } None, "output";
         { struct T(u8, u8); } T(1, 2) => { struct T(u8, u8, u8); } None, "output";
-        { struct T(BTreeMap<String, u8>); } T([("a".into(), 1)].into()) => { struct T(BTreeMap<u8, u8>); } None, "output";
-        { struct T { #[serde(flatten)] e: E } enum E { A(u8), B(u8) } } T { e: E::B(1) }
-            => { struct T { #[serde(flatten)] e: E } enum E { A(u8) } } None, "output.B";
+        { struct T(BTreeMap<String, u8>); } T([("a".into(), 1)].into()) => { struct T(BTreeMap<u8, u8>); } None, "output.key";
+        { struct T { #[serde(flatten)] e: E } #[serde(tag = "t")] enum E { A, B } } T { e: E::B }
+            => { struct T { #[serde(flatten)] e: E } #[serde(tag = "t")] enum E { A } } None, "output.t.B";
         { #[serde(untagged)] enum T { A(u32), B(String) } } T::A(7)
             => { #[serde(untagged)] enum T { A(u32), B(String), C(f64) } } Some(T::A(7)), "";
         { #[serde(untagged)] enum T { A(u32), B(String) } } T::A(7)
-            => { #[serde(untagged)] enum T { C(f64), A(u32), B(String) } } Some(T::A(7)), "output";
+            => { #[serde(untagged)] enum T { C(f64), A(u32), B(String) } } Some(T::A(7)), "output.0";
         { #[serde(untagged)] enum T { A(E), B(String) } enum E { Red } } T::A(E::Red)
-            => { #[serde(untagged)] enum T { B(String), A(E) } enum E { Red } } Some(T::A(E::Red)), "output.Red";
+            => { #[serde(untagged)] enum T { B(String), A(E) } enum E { Red } } Some(T::A(E::Red)), "output.0";
         { #[serde(untagged)] enum T { A { i: I }, B { i: [u64; 1] } } struct I([u8; 1]); } T::B { i: [999] }
-            => { #[serde(untagged)] enum T { A { i: I }, B { i: [u64; 1] } } struct I([u64; 1]); } Some(T::B { i: [999] }), "output";
+            => { #[serde(untagged)] enum T { A { i: I }, B { i: [u64; 1] } } struct I([u64; 1]); } Some(T::B { i: [999] }), "output.0.i.0";
         { struct T { m: BTreeMap<u8, u8> } } T { m: [(1, 2)].into() }
-            => { #[serde(untagged)] enum T { A { m: BTreeMap<u8, u8> }, B(u8) } } Some(T::A { m: [(1, 2)].into() }), "output.m";
-        { struct T { #[serde(flatten)] e: Option<E> } enum E { A(u8), B(u8) } } T { e: Some(E::B(1)) }
-            => { struct T { #[serde(flatten)] e: Option<E> } enum E { A(u8) } } None, "output.B";
-        { struct T { a: u8 } } T { a: 1 } => { struct T { #[serde(alias = "a")] b: u8 } } Some(T { b: 1 }), "output.b";
+            => { #[serde(untagged)] enum T { A { m: BTreeMap<u8, u8> }, B(u8) } } Some(T::A { m: [(1, 2)].into() }), "output";
+        { struct T { a: u8 } } T { a: 1 } => { struct T { #[serde(alias = "a")] b: u8 } } Some(T { b: 1 }), "";
     };
-    assert_eq!(count(&verdicts), [7, 25, 1]);
+    assert_eq!(count(&verdicts), [8, 24, 0]);
 }
 
 #[test]
@@ -136,7 +133,7 @@ fn no_change_that_breaks_binary_data_is_accepted() {
     let verdicts = changes! { stored_as_binary:
         { enum T { A, B { a: u16 } } } T::B { a: 300 } => { enum T { A, B { a: u64 }, C } } Some(T::B { a: 300 }), "";
         { enum T { A, B } } T::B => { enum T { A, C } } None, "output.B";
-        { enum T { #[serde(alias = "X")] A, B } } T::B => { enum T { A, C, B } } Some(T::B), "output.X";
+        { enum T { #[serde(alias = "X")] A, B } } T::B => { enum T { A, C, B } } Some(T::B), "output.A";
         { struct T { a: u32 } } T { a: 0 } => { struct T { a: NonZeroU32 } } None, "output.a";
         { struct T(Vec<u8>); } T(vec![1, 1]) => { struct T(BTreeSet<u8>); } None, "output";
         { struct T { a: u8 } } T { a: 1 } => { struct T { b: u8 } } Some(T { b: 1 }), "output.a";
@@ -237,21 +234,25 @@ fn the_previous_build_returns_without_a_setting_after_a_new_variant() {
 fn the_test_against_a_file_names_the_field_however_the_file_was_saved() {
     let scratch = tempfile::tempdir().expect("a directory");
     let file = scratch.path().join("contract.json");
-    let check = |text: &[u8], build: fn() -> Builder<Jar<()>>| {
+    let check = |text: &[u8], build: fn() -> JarBuilder| {
         std::fs::write(&file, text).expect("written");
         std::panic::catch_unwind(|| build().assert_contract(&file))
             .map_err(|it| *it.downcast::<String>().unwrap())
     };
-    let byte = r#"{"type": "integer", "format": "uint8", "minimum": 0, "maximum": 255}"#;
+    let byte = |name| format!(r#"{{"names": ["{name}"], "shape": {{"scalar": "u8"}}, "is_required": true}}"#);
     let first = format!(
-        r#"{{"output": [{{"json": {{"type": "object", "required": ["kept", "note"],
-            "properties": {{"kept": {byte}, "note": {byte}}}}}}}]}}"#
+        r#"{{"shapes": {{"output": [{{"type": {{"json": {{"struct": {{"fields": [{}, {}]}}}}}}}}],
+            "input": [{{"type": {{"plain": {{"scalar": "u32"}}}}}}],
+            "reply": [{{"type": {{"plain": {{"scalar": "u64"}}}}}}],
+            "state.add": [{{"type": {{"binary": {{"scalar": "u64"}}}}}}]}}}}"#,
+        byte("kept"),
+        byte("note")
     );
     let saved = format!("\u{feff}{}\r\n", first.replace('\n', "\r\n"));
     assert_eq!(check(saved.as_bytes(), || Jar { add: Total(0) }.service().output_schema::<First>()), Ok(()));
     let refusal = check(saved.as_bytes(), || jar().output_schema::<Third>()).expect_err("it breaks");
     assert!(
-        refusal.contains("contract.json") && refusal.contains("`output.note` is stored as uint8"),
+        refusal.contains("contract.json") && refusal.contains("`output.note` is stored as u8"),
         "{refusal}"
     );
     for damaged in [&b"\xff\xfe{\0}\0"[..], b"", b"<<<<<<< HEAD"] {

@@ -1,6 +1,7 @@
 //! Services in one process.
 
 mod bank;
+mod builds;
 mod calls;
 mod changes;
 mod channels;

@@ -174,7 +174,9 @@ fn a_build_with_a_longer_delay_does_not_repeat_a_scheduled_call() {
     first.call(&Schedule(vec![(1, 5, Note(1))])).expect("a reply");
     first.call(&Note(2)).expect("a reply");
     first.detach();
-    let second = delayed(&Shown::default(), in_a_day()).start(&scratch).expect("recovered");
+    let later = || delayed(&Shown::default(), in_a_day());
+    assert!(later().start(&scratch).is_err(), "it schedules the call for another time");
+    let second = later().accept_divergence(0).start(&scratch).expect("recovered");
     assert_eq!((diary(&second), second.status().timers), (vec![1, 2], 0));
 }
 

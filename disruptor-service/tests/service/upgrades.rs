@@ -79,7 +79,7 @@ fn a_call_that_was_answered_can_not_be_skipped() {
 
     let old = bank().spawn(&scratch).expect("spawned");
     let advice = old.wait_until_recovered(LONG).expect_err("it fails").to_string();
-    assert!(advice.ends_with("deploy a build that handles this call, which was answered"), "{advice}");
+    assert!(advice.contains("; deploy a build that handles this call"), "{advice}");
     let refusal = old.skip(answered).expect_err("refused").to_string();
     assert!(refusal.contains("has answered call"), "{refusal}");
     drop(old);

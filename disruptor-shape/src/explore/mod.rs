@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use self::place::{Place, Reader, Step};
 use crate::probe::{Probe, Reaction, Request, Sample, Wanted, record};
-use crate::shape::{Format, Kind, Shape};
+use crate::shape::{Format, Kind, Member, Shape};
 
 /// Parts beyond these limits are hidden. Only types that contain each other in many ways reach them.
 const MAX_PARTS: usize = 20_000;
@@ -25,10 +25,11 @@ const MAX_DEPTH: usize = 48;
 const MAX_PASSES: usize = 3;
 
 /// One of these suits most types that check their text.
-const TEXTS: [&str; 10] = [
+const TEXTS: [&str; 11] = [
     "1",
     "A",
     "USD",
+    "user:a",
     "00000000-0000-0000-0000-000000000000",
     "2000-01-01T00:00:00Z",
     "2000-01-01T00:00:00",
@@ -90,6 +91,12 @@ impl Explorer {
                 self.unless_recursive(&place, name, |this, place| this.untagged_enum(place, variants))
             }
             ([Reaction::Wants(wanted), ..], _) => self.explore_wanted(&place, wanted),
+            // This is the tag of a flattened enum. An example would make one variant's fields look required.
+            ([Reaction::UnknownVariant(names), ..], _) => {
+                let variants =
+                    names.iter().map(|name| Member::new(name, Shape::Scalar(Kind::Unit))).collect();
+                (Shape::Enum { variants, tags: Vec::new() }, None)
+            }
             // Such a type takes bytes, and has failed to parse the hole.
             _ => (Shape::Hidden, example_of(&place)),
         };
@@ -230,7 +237,8 @@ fn standard_kind(words: &str) -> Option<Kind> {
 }
 
 fn example_of(place: &Place<'_>) -> Option<Sample> {
-    let others = [Sample::Null, Sample::Bool, Sample::Number(1), Sample::Number(0), Sample::Number(100)];
+    let others =
+        [Sample::Null, Sample::Bool(true), Sample::Number(1), Sample::Number(0), Sample::Number(100)];
     let candidates = others.into_iter().chain(TEXTS.map(Sample::text)).chain([16, 32].map(Sample::Bytes));
     candidates.into_iter().find(|sample| place.accepts(sample.clone()))
 }

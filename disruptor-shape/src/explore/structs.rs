@@ -1,5 +1,7 @@
 //! Finds the fields of a struct.
 
+use serde_json::Value;
+
 use super::place::{Place, Step};
 use super::{Explorer, Found};
 use crate::probe::{Reaction, Sample};
@@ -119,14 +121,46 @@ fn finish(place: &Place<'_>, mut fields: Vec<Field>, is_partial: bool) -> Found 
     }
     let required = || fields.iter().filter(|field| field.member.is_required);
     let example = required().all(|field| field.example.is_some()).then(|| Sample::Map(entries(required())));
-    let written = example.clone().and_then(|example| place.written(example)).unwrap_or_default();
     let unknown = [vec![(Sample::text("\0"), Sample::Null)], entries(&fields)].concat();
     let denies_unknown = place.reaction(Sample::Map(unknown)) == Some(Reaction::UnknownField);
-    let mut fields: Vec<_> = fields.into_iter().map(|field| field.member).collect();
-    for field in fields.iter_mut().filter(|field| !field.is_required) {
-        if let Some(default) = field.names.iter().find_map(|name| written.get(name)) {
-            field.set_default(default);
+    if let Some(Sample::Map(required)) = &example
+        && let Some(written) = place.written(Sample::Map(required.clone()))
+    {
+        for field in fields.iter_mut().filter(|field| !field.member.is_required) {
+            field.member.default = Some(default(place, field, required, &written).unwrap_or("?".to_owned()));
         }
     }
+    let fields = fields.into_iter().map(|field| field.member).collect();
     (Shape::Struct { fields, denies_unknown, is_partial }, example)
+}
+
+/// Returns the JSON of a missing field. `written` is what the struct writes if it has only the `required` ones.
+fn default(
+    place: &Place<'_>,
+    field: &Field,
+    required: &[(Sample, Sample)],
+    written: &Value,
+) -> Option<String> {
+    match field.member.names.iter().find_map(|name| written.get(name)) {
+        // A shape must be the same at each start, and other values may come from a clock.
+        Some(Value::Number(number)) => (number.as_f64()?.abs() <= 1e6).then(|| number.to_string()),
+        Some(other) => Some(other.to_string()).filter(|json| !json.contains(|c: char| c.is_ascii_digit())),
+        // With `skip_serializing_if`, the default is the value that isn't written.
+        None => {
+            let usual = [
+                (Sample::Null, "null"),
+                (Sample::Bool(false), "false"),
+                (Sample::Bool(true), "true"),
+                (Sample::Number(0), "0"),
+                (Sample::Number(1), "1"),
+                (Sample::text(""), r#""""#),
+                (Sample::List(Vec::new()), "[]"),
+                (Sample::Map(Vec::new()), "{}"),
+            ];
+            let with = |value| Sample::Map([required, &[(field.key.clone(), value)]].concat());
+            let found =
+                usual.into_iter().find(|(it, _)| place.written(with(it.clone())).as_ref() == Some(written));
+            found.map(|(_, json)| json.to_owned())
+        }
+    }
 }

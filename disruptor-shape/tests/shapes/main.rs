@@ -1,0 +1,5 @@
+//! Tests the shapes of types with serde's attributes.
+
+mod fields;
+mod pairs;
+mod values;
