@@ -57,6 +57,8 @@
  * @property {number} committed
  * @property {string} outputs
  * @property {number} version
+ * @property {string} build
+ * @property {{server: string, build?: string, build_version?: number}[]} [builds]
  * @property {number} timers
  * @property {number} [connections]
  * @property {number} [sessions]

@@ -50,6 +50,7 @@ export function updateService({ name: pipeline, service, outputs_of: owner }, cl
     return;
   }
   showServers(service, cluster);
+  showBuilds(service);
   offerQueries(service.queries ?? []);
   const { phase, processed, committed, version, timers, sessions, recovery, skips } = service;
   void loadContract(JSON.stringify([name, phase, version, service.queries]));
@@ -94,6 +95,22 @@ function showServers({ connections = 0 }, cluster) {
     return node === own?.leader ? `${node}: leader.` : `${node}: standby, ${count(lag)} entries behind.`;
   });
   showLines(find("service-replicas", HTMLElement), lines);
+}
+
+/**
+ * Lists the build of each voter, and marks those that aren't this server's.
+ * @param {ServiceStatus} service
+ */
+function showBuilds({ build: own, builds = [] }) {
+  const list = find("service-builds", HTMLElement);
+  const lines = builds.map(({ server, build, build_version: version }) => {
+    const note = build === own ? "" : " It differs from this server's.";
+    return build ? `${server}: build ${build}, version ${version}.${note}` : `${server}: unknown build.`;
+  });
+  showLines(list, lines.length > 0 ? lines : [`Build: ${own}.`]);
+  [...list.children].forEach((item, index) => {
+    item.classList.toggle("warning", builds.length > 0 && builds[index]?.build !== own);
+  });
 }
 
 /**

@@ -159,6 +159,7 @@ impl Service {
         let client = client::connect(shared)?;
         // The reply stays raw JSON, so that large numbers keep all their digits.
         let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), shared.output, &reply);
+        let shows_builds = matches!(self, Self::Status { .. }) && !shared.output.is_data();
         let (status, name) = match self {
             Self::Call { request, id, binary } => {
                 let (id, body) = (id.unwrap_or_else(client::new_id), request.body()?);
@@ -210,6 +211,10 @@ impl Service {
             }
         };
         show(shared.output, &row(shared, &name, &status), FIELDS)?;
+        if shows_builds {
+            println!();
+            show(shared.output, &build_rows(&status), &["server", "build", "build_version", "note"])?;
+        }
         if let Some(it) = status.snapshot.as_ref().filter(|_| !shared.output.is_data()) {
             println!();
             let pause = duration(it.pause);
@@ -253,6 +258,22 @@ fn take_snapshot(client: &Client, shared: &Shared, name: &str) -> Result<Service
     }
 }
 
+/// Returns a row for each voter, or one for this server if the service has none.
+fn build_rows(status: &ServiceStatus) -> serde_json::Value {
+    if status.builds.is_empty() {
+        return json!({"build": status.build, "build_version": status.build_version});
+    }
+    let rows = status.builds.iter().map(|voter| {
+        let mut row = json!(voter);
+        row["note"] = match &voter.build {
+            None => "hasn't told its build".into(),
+            Some(build) => (*build != status.build).then_some("differs from this server's").into(),
+        };
+        row
+    });
+    rows.collect()
+}
+
 /// Returns a service's status with its name. A table also shows the progress of a recovery in per cent.
 fn row(shared: &Shared, name: &str, status: &ServiceStatus) -> serde_json::Value {
     let mut row = json!(status);
@@ -261,4 +282,18 @@ fn row(shared: &Shared, name: &str, status: &ServiceStatus) -> serde_json::Value
         row["recovered"] = format!("{:.0} %", (recovery.progress * 100.0).floor()).into();
     }
     row
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_voter_with_another_or_an_unknown_build_is_marked() {
+        let builds = json!([{"server": "a", "build": "1f"}, {"server": "b", "build": "2e"}, {"server": "c"}]);
+        let status = serde_json::from_value(json!({"build": "1f", "builds": builds})).expect("a status");
+        let rows = build_rows(&status);
+        let notes = [0, 1, 2].map(|index| rows[index]["note"].as_str());
+        assert_eq!(notes, [None, Some("differs from this server's"), Some("hasn't told its build")]);
+    }
 }

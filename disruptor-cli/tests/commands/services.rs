@@ -80,6 +80,8 @@ fn an_operator_calls_a_service_finds_its_failure_and_skips_the_input() {
     let skip = format!("skip counter {}", status()["failure"]["sequence"]);
     let (code, text) = run("status counter");
     assert!(code == Some(1) && text.contains("the total overflows") && text.contains(&skip), "{text}");
+    let build = status()["build"].take();
+    assert!(text.contains("BUILD VERSION") && text.contains(build.as_str().expect("a build")), "{text}");
     assert_eq!(run(&skip).0, Some(2), "skipping needs a confirmation");
     assert_eq!(run(&format!("{skip} --yes")).0, Some(0));
 

@@ -126,6 +126,7 @@ describe("the auction", { concurrency: 3 }, () => {
       const tab = await Tab.open(browser, `http://127.0.0.1:${servers[0]?.[2]}/#/pipelines/auction`);
       const text = await tab.see("#service-server", "This server is a. The leader is ");
       await tab.see("#service-replicas", "c: ");
+      await tab.see("#service-builds", "c: build ");
       await tab.close();
       const leader = servers.find(([, name]) => text.includes(`The leader is ${name}.`));
       process.kill(Number(leader?.[3]), "SIGKILL");
