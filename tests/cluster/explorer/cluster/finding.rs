@@ -33,6 +33,8 @@ pub(crate) enum Check {
     LostEdit,
     /// A leader that was replaced during a pause runs its effect for further calls
     LateEffect,
+    /// During a deploy, a replica fails, an old call is refused, or a new call is logged too early or changed
+    Deploy,
     /// A replica gives up its vote, although its disk is intact
     LostVote,
     /// Servers that were to form one cluster have founded two

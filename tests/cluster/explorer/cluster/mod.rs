@@ -9,11 +9,13 @@
 //! | `corruption` | chooses the bytes that `damage` changes |
 //! | `model`, `service` | what clients were told, and what follows from it |
 //! | `status` | compares what servers say with what is so, at all times |
+//! | `builds` | deploys a service's new build, and checks the calls meanwhile |
 //! | `channels` | checks and resumes the channels between two services |
 //! | `effects` | checks that a former leader's effects stop |
 //! | `votes` | checks that a replica with an intact disk keeps its vote |
 //! | `settle`, `verify` | ends all faults, waits for the recovery, and reads every replica |
 
+mod builds;
 mod channels;
 mod corruption;
 mod damage;
@@ -222,6 +224,7 @@ impl Cluster {
         if let Some(group) = &mut self.model.borrow_mut().group {
             group.is_idle = false;
         }
+        self.finish_deploying().await;
         self.settle().await;
         self.try_healed_votes().await;
         while self.try_new_pipeline().await.is_err() {
@@ -239,6 +242,9 @@ impl Cluster {
         }
         self.tell(&text);
         self.stir();
+        if let Err(reason) = self.check_builds_allow(&action) {
+            return self.skip(reason);
+        }
         self.check_votes_before(&action);
         if let Some(interruption) = &interruption {
             self.check_votes_before(&Action::Fault(interruption.fault.clone()));

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use super::builds::NewCall;
 use super::finding::{Checked, ensure};
 
 pub(super) const ORDERS: &str = "orders";
@@ -69,6 +70,8 @@ pub(super) struct Group {
 pub(super) struct Model {
     pub(super) logs: BTreeMap<String, Log>,
     pub(super) sent: BTreeMap<String, Sent>,
+    /// By their names in the service's log.
+    pub(super) new_calls: BTreeMap<String, NewCall>,
     pub(super) group: Option<Group>,
     /// Increases when an operator removes events. Responses to earlier requests then prove nothing.
     pub(super) era: u64,
@@ -127,8 +130,12 @@ impl Log {
         self.answers.clear();
     }
 
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.sequences.contains_key(name)
+    }
+
     pub(super) fn expect(&mut self, name: &str) {
-        if !self.sequences.contains_key(name) {
+        if !self.has(name) {
             self.expected.insert(name.to_owned());
         }
     }

@@ -45,6 +45,7 @@ pub(super) struct Server {
     pub(super) former_names: RefCell<Vec<String>>,
     /// Whether it starts the service with the variable that gives other results.
     pub(super) has_other_build: Cell<bool>,
+    pub(super) has_new_build: Cell<bool>,
     /// All that it has run, the latest last.
     processes: RefCell<Vec<Rc<Process>>>,
     /// Whether the latest process has been told to end, or is a command.
@@ -111,6 +112,7 @@ impl Server {
             name: RefCell::new(host.name.clone()),
             former_names: RefCell::default(),
             has_other_build: Cell::new(false),
+            has_new_build: Cell::new(false),
             processes: RefCell::default(),
             is_ending: Cell::new(false),
             has_ignored_stop: Cell::new(false),
@@ -257,6 +259,7 @@ impl Cluster {
         host.lookup_time.set(self.setup.lookups);
         let server = Server::new(host);
         server.has_other_build.set(self.members().first().is_some_and(|it| it.has_other_build.get()));
+        server.has_new_build.set(self.servers.borrow().iter().any(|it| it.has_new_build.get()));
         if self.setup.names == Names::OwnLoopback && self.servers.borrow().len() < self.setup.servers {
             server.defect.replace(Some(Defect::OwnLoopback));
         }
@@ -360,7 +363,8 @@ impl Cluster {
         let Some(service) = &self.service else { return Vec::new() };
         let other = service.other_build.as_deref().filter(|_| server.has_other_build.get());
         let next = service.next_version.as_ref().filter(|_| self.has_next_version.get());
-        other.into_iter().chain(next.map(|version| version.variable.as_str())).collect()
+        let new = service.new_build.as_ref().filter(|_| server.has_new_build.get());
+        [other, next.map(|it| &*it.variable), new.map(|it| &*it.variable)].into_iter().flatten().collect()
     }
 
     /// Like [`start`](Self::start), but first waits for the end of a server that is stopping.

@@ -43,6 +43,29 @@ pub(crate) struct Service {
     pub(super) next_version: Option<Version>,
     /// An environment variable with which the program gives other results for each call.
     pub(super) other_build: Option<String>,
+    pub(super) new_build: Option<NewBuild>,
+}
+
+/// A build that adds to the service's input, and needs no version.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewBuild {
+    /// The environment variable that chooses it.
+    pub(super) variable: String,
+    /// Inputs that only this build knows.
+    pub(super) calls: Vec<String>,
+    /// The fields that it adds to an old call, with their values.
+    #[serde(default)]
+    defaults: BTreeMap<String, Value>,
+}
+
+impl NewBuild {
+    /// Makes an old call in the log look as it was sent.
+    pub(super) fn remove_defaults(&self, input: &mut Value) {
+        let Some(fields) = input.as_object_mut() else { return };
+        fields.retain(|name, value| self.defaults.get(name) != Some(value));
+        fields.values_mut().for_each(|value| self.remove_defaults(value));
+    }
 }
 
 /// A version to which the service can be upgraded.
@@ -73,7 +96,8 @@ impl Service {
         };
         let has_valid_calls =
             |it: &Self| !it.calls.is_empty() && it.calls.iter().chain(&it.later_calls).all(is_valid);
-        if !service.and_partner().all(has_valid_calls) {
+        let mut new_calls = service.new_build.iter().flat_map(|build| &build.calls);
+        if !service.and_partner().all(has_valid_calls) || !new_calls.all(is_valid) {
             return Err(failed(&format!(
                 "`calls` needs JSON with `{NUMBER}`, which stands for a unique number"
             )));
@@ -107,39 +131,50 @@ impl Service {
         format!("{}-outputs", self.name)
     }
 
-    /// Returns an input as `serde_json` prints it, so that it can be recognized in the log.
     pub(super) fn draw_call(&self, number: u64) -> String {
-        let template = fastrand::choice(&self.calls).expect("it has calls");
-        let input: Value = template.replace(NUMBER, &number.to_string()).parse().expect("it is JSON");
-        input.to_string()
+        fill(fastrand::choice(&self.calls).expect("it has calls"), number)
+    }
+
+    /// Now and then, returns the template of a call that only the new build knows.
+    pub(super) fn draw_new_template(&self) -> Option<&String> {
+        fastrand::choice(&self.new_build.as_ref().filter(|_| fastrand::bool())?.calls)
     }
 }
 
-/// Compares the ledger's replies, answers and outputs with a sequential model. `inputs` is its whole log.
+/// Returns an input as `serde_json` prints it, so that it can be recognized in the log.
+pub(super) fn fill(template: &str, number: u64) -> String {
+    let input: Value = template.replace(NUMBER, &number.to_string()).parse().expect("it is JSON");
+    input.to_string()
+}
+
+/// Compares a ledger's replies, answers and outputs with a sequential model. `inputs` is its whole log.
 pub(super) fn check_ledger(inputs: &BTreeMap<u64, Value>, calls: &Log, outputs: &[Value]) -> Checked {
     let mut balances: BTreeMap<&str, i64> = BTreeMap::new();
     let mut booked = Vec::new();
     let mut answers = calls.answers.iter().peekable();
-    for (sequence, transfer) in inputs {
+    for (sequence, input) in inputs {
         while let Some(((seen, query), answer)) = answers.next_if(|((seen, _), _)| *seen < *sequence as i64) {
             let query: Value = query.parse().expect("the ledger's queries are JSON");
             let balance = balances.get(query["account"].as_str().unwrap_or_default()).unwrap_or(&0);
             let right = json!({"balance": balance}).to_string();
             ensure!(*answer == right, WrongReply, "at {seen}, {query} got {answer} instead of {right}");
         }
-        let [from, to] = ["from", "to"].map(|field| transfer[field].as_str().unwrap_or_default());
-        let amount = transfer["amount"].as_i64().unwrap_or_default();
-        let is_covered = from == "bank" || *balances.entry(from).or_default() >= amount;
+        // The service `bank` names its commands, and a withdrawal goes to the bank.
+        let transfer = input.get("Transfer").or(input.get("Withdraw")).unwrap_or(input);
+        let [from, to] = ["from", "to"].map(|field| transfer[field].as_str().unwrap_or("bank"));
+        let [amount, fee] = ["amount", "fee"].map(|field| transfer[field].as_i64().unwrap_or_default());
+        let is_covered = from == "bank" || *balances.entry(from).or_default() >= amount + fee;
         if is_covered {
-            *balances.entry(from).or_default() -= amount;
+            *balances.entry(from).or_default() -= amount + fee;
             *balances.entry(to).or_default() += amount;
-            booked.push(transfer);
+            *balances.entry("fees").or_default() += fee;
+            booked.push(json!({"from": from, "to": to, "amount": amount}));
         }
         let right = json!({"ok": is_covered}).to_string();
         let reply = calls.replies.get(sequence).unwrap_or(&right);
         ensure!(*reply == right, WrongReply, "call {sequence} got {reply} instead of {right}");
     }
-    let wrong = booked.iter().zip(outputs).position(|(transfer, output)| *transfer != output);
+    let wrong = booked.iter().zip(outputs).position(|(transfer, output)| transfer != output);
     ensure!(wrong.is_none(), WrongReply, "output {wrong:?} isn't the transfer that was booked");
     ensure!(
         outputs.len() >= booked.len(),

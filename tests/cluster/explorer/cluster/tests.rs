@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::Check;
+use super::builds::NewCall;
 use super::effects::{count_late_calls, epochs_led};
 use super::finding::Checked;
 use super::model::{Existence, Kind, Log, Model, ORDERS, Replica, Sent};
@@ -74,6 +75,16 @@ fn the_ledgers_model_finds_wrong_replies_answers_and_outputs() {
     assert_eq!(failed(check(false, 0, &outputs)), Some(Check::WrongReply));
     assert_eq!(failed(check(false, 5, &[json!({})])), Some(Check::WrongReply));
     assert_eq!(failed(check(false, 5, &[])), Some(Check::Stuck));
+}
+
+#[test]
+fn a_new_call_must_be_logged_whole_and_after_the_last_deploy() {
+    let input = json!({"Transfer": {"from": "bank", "to": "ben", "amount": 5, "fee": 1}});
+    let call = NewCall::new(&input.to_string());
+    assert_eq!(failed(call.check_logged(Some(&input), None)), None);
+    assert_eq!(failed(call.check_logged(None, Some("n2"))), Some(Check::Deploy));
+    let trimmed = json!({"Transfer": {"from": "bank", "to": "ben", "amount": 5}});
+    assert_eq!(failed(call.check_logged(Some(&trimmed), None)), Some(Check::Deploy));
 }
 
 #[test]

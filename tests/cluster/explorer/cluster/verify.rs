@@ -36,7 +36,8 @@ impl Cluster {
         if self.setup.archive && self.load.has_exact_archive.get() {
             self.require(async || self.check_archive()).await?;
         }
-        if self.main_pipeline() == "ledger" {
+        self.require(async || self.check_new_calls_work().await).await?;
+        if ["ledger", "bank"].contains(&self.main_pipeline()) {
             self.require(async || self.check_ledger().await).await?;
         }
         if self.service.as_ref().is_some_and(Service::has_partner) {
@@ -176,13 +177,14 @@ impl Cluster {
 
     async fn check_ledger(&self) -> Checked {
         let server = self.any_member();
-        let inputs = self.read(server, "ledger", "").await;
-        let outputs = self.read(server, "ledger-outputs", "").await;
+        let name = self.main_pipeline();
+        let inputs = self.read(server, name, "").await;
+        let outputs = self.read(server, &format!("{name}-outputs"), "").await;
         let (Ok(inputs), Ok(outputs)) = (inputs, outputs) else {
             return check!(false, Unavailable, "{server} can't read the ledger's log or its outputs");
         };
         let outputs: Vec<_> = outputs.into_values().collect();
-        let checked = check_ledger(&inputs, &self.model.borrow().logs["ledger"], &outputs);
+        let checked = check_ledger(&inputs, &self.model.borrow().logs[name], &outputs);
         if checked.as_ref().is_err_and(|finding| finding.check.ends_run()) {
             return checked;
         }

@@ -59,6 +59,7 @@ fn keeps_disks_intact(action: &Action) -> bool {
         | Action::StopStages { .. }
         | Action::Resend { .. }
         | Action::Snapshot { .. }
+        | Action::Deploy { .. }
         | Action::RotateInput
         | Action::SpoilInput
         | Action::Backup { .. }

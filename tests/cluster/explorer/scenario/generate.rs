@@ -129,6 +129,9 @@ const FOUNDING: Kind = kind(
 /// faults, because a full disk, damage or a deletion may cost a target its ids.
 const RESEND: &str = "wait {10s|20s|30s}\nstop {all|leader} --for {time}\nresend {one}";
 
+/// The option for the service with a new build, which each of its seeds deploys between the other steps.
+const DEPLOYED: &str = "service bank";
+
 struct Draw {
     random: Rng,
     servers: usize,
@@ -163,6 +166,10 @@ impl Draw {
         self.options.iter().any(|it| it.split(' ').next() == Some(option))
     }
 
+    fn deploys(&self) -> bool {
+        self.options.iter().any(|it| it == DEPLOYED)
+    }
+
     fn cluster(&mut self, services: &[String]) {
         if !services.is_empty() {
             self.option(35, &format!("service {{{}}}", services.join("|")));
@@ -189,7 +196,7 @@ impl Draw {
         self.option(30, "routes {all|{retention}}");
         self.option(25, "archive");
         self.option(15, "input");
-        self.option(70, "pace {30ms|100ms|100ms|300ms|1s}");
+        self.option(if self.deploys() { 100 } else { 70 }, "pace {30ms|100ms|100ms|300ms|1s}");
         if self.has("pace") {
             self.option(25, "padding {2000|20000|100000}");
             self.option(20, "conditions");
@@ -249,6 +256,14 @@ impl Draw {
             if self.chance(50) {
                 lines.push(self.expand("wait {time}"));
             }
+        }
+        for _ in 0..if self.deploys() { self.servers } else { 0 } {
+            let mut line = self.expand("deploy {one} {|--kill}");
+            if self.chance(30) {
+                line = format!("{line} | {} {}", self.time(0.001, 3.0), self.line(&faults));
+            }
+            let wait = self.expand("{|\nwait {time}|\nwait {time}}");
+            lines.insert(self.random.usize(1..=lines.len()), line + &wait);
         }
         if self.can_resend() && self.chance(40) {
             lines.insert(1, self.expand(RESEND));

@@ -252,6 +252,13 @@ pub(crate) enum Action {
     UpgradeService {
         server: Who,
     },
+    /// Give this server the service's new build, or another one if it has it. The rest follow at the end
+    Deploy {
+        server: Who,
+        /// End the old build with SIGKILL
+        #[arg(long)]
+        kill: bool,
+    },
     /// Let a standby diverge with another build of the service, and repair it. A fault interrupts the repair
     Diverge {
         server: Who,

@@ -8,7 +8,7 @@ use super::{Action, Scenario, Setup, generate, shrink};
 fn seeds_draw_every_step_and_every_option() {
     let mut words = BTreeSet::new();
     for seed in 0..1000 {
-        let text = generate(seed, &["ledger".to_owned()]).to_string();
+        let text = generate(seed, &["bank".to_owned(), "ledger".to_owned()]).to_string();
         words.extend(text.split_whitespace().map(|word| word.trim_start_matches("--").to_owned()));
     }
     let steps = Action::command();

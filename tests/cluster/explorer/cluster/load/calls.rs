@@ -4,24 +4,46 @@ use std::slice;
 
 use super::Acknowledged;
 use crate::cluster::Cluster;
+use crate::cluster::builds::NewCall;
 use crate::cluster::finding::{Checked, ensure};
 use crate::cluster::http::{API, Request};
 use crate::cluster::server::Server;
-use crate::cluster::service::Service;
+use crate::cluster::service::{Query, Service, fill};
 
 impl Cluster {
-    /// Now and then, it repeats the call although it was answered.
     pub(in crate::cluster) async fn call(
         &self,
         service: &Service,
         server: Option<&'static Server>,
     ) -> Result<(), String> {
         let number = self.next_number();
-        let key = format!("call-{number}");
         let later_call = service.draw_later_call(&self.model.borrow().logs[&service.name]);
         let body = later_call.unwrap_or_else(|| service.draw_call(number));
-        let request =
-            Request { line: format!("POST {API}/{}/call", service.name), key: Some(&key), body: &body };
+        self.call_with_key(service, format!("call-{number}"), &body, server).await
+    }
+
+    /// Sends a call that only the service's new build knows.
+    pub(in crate::cluster) async fn call_new(
+        &self,
+        service: &Service,
+        template: &str,
+        server: Option<&'static Server>,
+    ) -> Result<(), String> {
+        let number = self.next_number();
+        let (key, body) = (format!("new-call-{number}"), fill(template, number));
+        self.model.borrow_mut().new_calls.insert(key.clone(), NewCall::new(&body));
+        self.call_with_key(service, key, &body, server).await
+    }
+
+    /// Now and then, it repeats the call although it was answered.
+    async fn call_with_key(
+        &self,
+        service: &Service,
+        key: String,
+        body: &str,
+        server: Option<&'static Server>,
+    ) -> Result<(), String> {
+        let request = Request { line: format!("POST {API}/{}/call", service.name), key: Some(&key), body };
         self.note_sent(&key);
         let names = slice::from_ref(&key);
         let sent = self.send_until_answered(&service.name, server, &request, names).await;
@@ -38,6 +60,7 @@ impl Cluster {
     /// Notes the sequence of a request's last event, `name`, and the reply if the request is a call.
     pub(super) fn note_answered(&self, pipeline: &str, acknowledged: &Acknowledged, name: &str) {
         self.note(self.note_acknowledged(pipeline, acknowledged, name));
+        self.note(self.check_logged_call(name, None));
         let response = acknowledged.response.json();
         let (Some(sequence), Some(reply)) = (response["sequence"].as_u64(), response.get("reply")) else {
             return;
@@ -49,13 +72,18 @@ impl Cluster {
     pub(super) async fn query(&self, service: &Service) {
         // A server that is cut off holds up its query, and so must not hold up the others.
         futures_util::future::join_all(self.members().into_iter().map(async |server| {
-            self.note(self.query_one(service, server).await);
+            let Some(query) = fastrand::choice(&service.queries) else { return };
+            self.note(self.query_one(service, query, server).await);
         }))
         .await;
     }
 
-    async fn query_one(&self, service: &Service, server: &Server) -> Checked {
-        let Some(query) = fastrand::choice(&service.queries) else { return Ok(()) };
+    pub(in crate::cluster) async fn query_one(
+        &self,
+        service: &Service,
+        query: &Query,
+        server: &Server,
+    ) -> Checked {
         let is_linearizable = self.is_replicated.get() && fastrand::u8(..4) > 0;
         let name = query.name.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
         let parameter = if is_linearizable { "?timeout=0.3" } else { "?stale=true" };

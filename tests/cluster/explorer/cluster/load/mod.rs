@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use super::Cluster;
 use super::http::{Request, Response};
-use super::model::Sent;
+use super::model::{Kind, Sent};
 use super::server::Server;
 use super::service::Service;
 use crate::tracer::tasks::{self, now, sleep, timeout, up_to};
@@ -83,6 +83,9 @@ impl Cluster {
         let slow_pace = self.setup.pace.map_or(DEFAULT_PACE, |pace| (pace * 3).max(DEFAULT_PACE / 2));
         self.repeat(slow_pace, async || self.read_some().await);
         tasks::spawn(self.work_for_group(slow_pace));
+        if self.new_build().is_some() {
+            self.repeat(slow_pace, async || self.note(self.check_service_works(self.any_member()).await));
+        }
         let Some(pace) = self.setup.pace else { return };
         for _ in 0..2 {
             self.repeat(pace * 2, async || match self.draw_old_request() {
@@ -99,6 +102,12 @@ impl Cluster {
         }
         if let Some(service) = &self.service {
             self.repeat(pace * 2, async || self.query(service.draw()).await);
+            if service.new_build.is_some() {
+                self.repeat(pace, async || {
+                    let Some(template) = service.draw_new_template() else { return };
+                    _ = self.call_new(service, template, None).await;
+                });
+            }
             if self.setup.connect {
                 tasks::spawn(self.hold_session(service, pace * 2));
             }
@@ -189,6 +198,7 @@ impl Cluster {
         let was_trusted = self.model.borrow().trusts(pipeline, era);
         let earlier_end = self.model.borrow().logs[pipeline].end();
         let mut is_local = false;
+        let is_call = self.model.borrow().logs[pipeline].kind == Kind::Calls;
         loop {
             let server = only_server.unwrap_or_else(|| self.any_member());
             is_local |=
@@ -197,6 +207,10 @@ impl Cluster {
             if response.is_ok() {
                 let counts = was_trusted && !is_local && self.model.borrow().trusts(pipeline, era);
                 return Ok(counts.then_some(Acknowledged { server, response, earlier_end }));
+            }
+            if is_call && was_trusted && self.model.borrow().trusts(pipeline, era) {
+                let is_first_attempt = !self.model.borrow().sent[&names[0]].is_retried;
+                self.note(self.note_refusal(&names[0], &response.json()["code"], is_first_attempt));
             }
             if (400..500).contains(&response.status) || now() > deadline || only_server.is_some() {
                 return Err(response);

@@ -72,6 +72,9 @@ impl Cluster {
             let Some(sequence) = event["sequence"].as_u64().filter(|_| event["code"].is_null()) else {
                 return Err(event.to_string());
             };
+            if let Some((_, build)) = self.new_build().filter(|(service, _)| service.name == pipeline) {
+                build.remove_defaults(&mut event["data"]);
+            }
             if counted && counts() {
                 let previous = events.last_key_value().map(|(previous, _)| *previous);
                 self.note(self.note_read(server, pipeline, previous, &event));
@@ -98,6 +101,8 @@ impl Cluster {
             // What a service writes by itself needn't be unique.
             (Kind::Calls | Kind::Outputs, _) => format!("{data}@{sequence}"),
         };
-        model.observe(pipeline, sequence, &name, &format!("a read from {server}"))
+        model.observe(pipeline, sequence, &name, &format!("a read from {server}"))?;
+        drop(model);
+        self.check_logged_call(&name, Some(&event["data"]))
     }
 }

@@ -12,10 +12,11 @@ use serde_json::Value;
 
 use super::name_of;
 use crate::cluster::Cluster;
+use crate::cluster::builds::NewCall;
 use crate::cluster::finding::{Checked, ensure};
 use crate::cluster::http::{API, Connection};
 use crate::cluster::server::Server;
-use crate::cluster::service::Service;
+use crate::cluster::service::{Service, fill};
 use crate::tracer::stream;
 use crate::tracer::tasks::{now, sleep, timeout, up_to};
 
@@ -45,6 +46,8 @@ struct Caller {
     calls: u64,
     /// The inputs, by the numbers of their calls.
     unanswered: BTreeMap<u64, String>,
+    /// The calls below this number were first sent on an earlier connection.
+    resent_below: u64,
     last_reply: Option<LastReply>,
     session: Option<u64>,
     messages: u64,
@@ -148,6 +151,7 @@ impl Cluster {
             Frame::Resume { session: caller.session, received: caller.messages, time: caller.message_time };
         resume.encode(&mut hello);
         send_message(&connection, hello).await?;
+        caller.resent_below = caller.calls;
         let mut is_welcome = false;
         let mut heard_at = now();
         while self.model.borrow().trusts(&service.name, caller.era) && now() < heard_at + SILENCE {
@@ -191,8 +195,11 @@ impl Cluster {
         caller: &mut Caller,
     ) -> io::Result<()> {
         let number = caller.calls;
-        let input = service.draw_call(self.next_number());
-        self.note_sent(&name_of(&input.parse().expect("it is JSON")));
+        let (unique, new) = (self.next_number(), service.draw_new_template());
+        let input = new.map_or_else(|| service.draw_call(unique), |template| fill(template, unique));
+        let name = name_of(&input.parse().expect("it is JSON"));
+        self.note_sent(&name);
+        self.model.borrow_mut().new_calls.extend(new.map(|_| (name, NewCall::new(&input))));
         caller.calls += 1;
         caller.unanswered.insert(number, input.clone());
         send(connection, &[caller.ack(), Frame::Call { number, input: input.as_bytes() }]).await
@@ -229,13 +236,16 @@ impl Cluster {
                     Session,
                     "{server} takes the retry of call {number} for another call"
                 );
-                let input = caller.unanswered.remove(&number);
-                let Some(input) = input.filter(|_| status == wire::OK) else { return Ok(()) };
+                let Some(input) = caller.unanswered.remove(&number) else { return Ok(()) };
+                let name = name_of(&input.parse().expect("it is JSON"));
+                if status != wire::OK {
+                    return self.note_refusal(&name, &code_of(payload), number >= caller.resent_below);
+                }
+                self.note(self.check_logged_call(&name, None));
                 if caller.last_reply.is_none_or(|last| last.number < number) {
                     caller.last_reply = Some(LastReply { number, sequence });
                 }
                 let mut model = self.model.borrow_mut();
-                let name = name_of(&input.parse().expect("it is JSON"));
                 model.observe(
                     &service.name,
                     sequence.cast_unsigned(),

@@ -35,7 +35,7 @@ impl Cluster {
     }
 
     /// Restarts a server, and makes a change while it is down.
-    pub(super) async fn restart(&self, server: &Server, change: impl FnOnce()) {
+    pub(in crate::cluster) async fn restart(&self, server: &Server, change: impl FnOnce()) {
         self.hold_and_stop(&[server]).await;
         change();
         server.is_held.set(false);

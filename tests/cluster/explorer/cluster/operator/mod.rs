@@ -131,6 +131,7 @@ impl Cluster {
             }
             Action::Skip { server, restart } => self.fail_and_skip(self.one(&server)?, restart).await?,
             Action::UpgradeService { server } => self.upgrade_service(self.one(&server)?).await?,
+            Action::Deploy { server, kill } => self.deploy(self.one(&server)?, kill).await?,
             Action::Diverge { .. } => self.repair_diverged().await,
             Action::AcceptDivergence { .. } => self.accept_divergence().await,
             Action::RotateInput => self.rotate_input()?,
