@@ -9,7 +9,7 @@ use disruptor_runtime::BoxError;
 use zerocopy::{Immutable, IntoBytes};
 
 #[cfg(feature = "postcard")]
-pub use self::postcard::{check_postcard, from_postcard, with_checked_postcard, with_postcard};
+pub use self::postcard::{check_postcard, from_postcard, with_postcard, with_unchecked_postcard};
 use crate::buffer::Buffer;
 
 /// Receives an event's bytes, and appends them directly to the frame that will be written.

@@ -96,7 +96,7 @@ pub use disruptor_runtime::{BoxError, Sequence};
 #[cfg(unix)]
 pub use encode::{Decode, Encode, EncodeBuffer, Encoder, FromBytes, from_plain, plain};
 #[cfg(all(unix, feature = "postcard"))]
-pub use encode::{check_postcard, from_postcard, with_checked_postcard, with_postcard};
+pub use encode::{check_postcard, from_postcard, with_postcard, with_unchecked_postcard};
 #[cfg(unix)]
 pub use error::{Damage, Error};
 #[cfg(unix)]

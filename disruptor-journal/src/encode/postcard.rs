@@ -12,43 +12,37 @@ use serde::de::DeserializeOwned;
 use super::Encoder;
 use crate::buffer::Buffer;
 
-/// Encodes a value with `postcard`. Needs the feature `postcard`.
-///
-/// An event must encode to the same bytes each time, because a replay into a pipeline compares the bytes.
-/// Avoid maps whose order changes from run to run (`HashMap`).
+/// Encodes a value with `postcard`, and checks that it reads back. Needs the feature `postcard`.
 ///
 /// # Errors
-/// Any error from the type's `Serialize`. It also fails for a value that [`from_postcard`] could not decode.
-/// That is the case if `skip_serializing_if` omits a field, if the type uses `#[serde(tag = "…")]` or
-/// `#[serde(flatten)]`, or if it contains a `serde_json::Value`. Other undecodable types, including
-/// `#[serde(untagged)]`, cannot be detected while encoding: use [`with_checked_postcard`], or test your
-/// events with [`check_postcard`].
-#[inline]
-pub fn with_postcard<T: Serialize + ?Sized>(value: &T, into: &mut Encoder<'_>) -> Result<(), BoxError> {
-    strict::write(value, into)
-}
-
-/// Encodes a value with `postcard`, and decodes it again to verify the round trip. Needs the feature
-/// `postcard`.
-///
-/// It takes about four times as long as [`with_postcard`], and rejects every value that wouldn't survive the
-/// round trip.
-///
-/// # Errors
-/// The same as [`with_postcard`]. It also fails if the value can't be decoded, or decodes to a different
-/// value.
-pub fn with_checked_postcard<T>(value: &T, into: &mut Encoder<'_>) -> Result<(), BoxError>
+/// Any error from the type's `Serialize`. It also fails if [`from_postcard`] couldn't decode the value, or
+/// would return one that encodes differently. That includes a `HashMap` or a `HashSet`, whose order changes:
+/// an event must encode to the same bytes each time, because a replay into a pipeline compares the bytes.
+pub fn with_postcard<T>(value: &T, into: &mut Encoder<'_>) -> Result<(), BoxError>
 where
     T: Serialize + DeserializeOwned,
 {
     let start = into.0.len();
-    with_postcard(value, into)?;
+    let lengths = strict::write(value, into)?;
     let end = into.0.len();
-    let decoded: T = decode(&into.0[start..])?;
-    with_postcard(&decoded, into)?;
-    let is_same = into.0[start..end] == into.0[end..];
+    let decoded: T = decode(&into.0[start..]).map_err(|error| unreadable::<T>(&error.to_string()))?;
+    let is_same = strict::write(&decoded, into)? == lengths && into.0[start..end] == into.0[end..];
     into.0.truncate(end);
-    if is_same { Ok(()) } else { Err(changed::<T>()) }
+    if is_same { Ok(()) } else { Err(unreadable::<T>("it would be a different value")) }
+}
+
+/// Writes the same bytes as [`with_postcard`] in about a quarter of the time, without reading them back. So a
+/// journal may store an event that it can't replay: test your events with [`check_postcard`]. Needs the
+/// feature `postcard`.
+///
+/// # Errors
+/// Any error from the type's `Serialize`, a named field that is left out, or `#[serde(flatten)]`.
+#[inline]
+pub fn with_unchecked_postcard<T>(value: &T, into: &mut Encoder<'_>) -> Result<(), BoxError>
+where
+    T: Serialize + ?Sized,
+{
+    strict::write(value, into).map(drop)
 }
 
 /// Decodes what [`with_postcard`] has encoded. Needs the feature `postcard`.
@@ -60,8 +54,8 @@ pub fn from_postcard<T: DeserializeOwned>(value: &mut T, bytes: &[u8]) -> Result
     Ok(())
 }
 
-/// Checks that a value survives [`with_postcard`] and [`from_postcard`]. Use it in a test, with a sample of
-/// each of your events. Needs the feature `postcard`.
+/// Runs the check of [`with_postcard`] without a journal. Use it in a test, with a sample of each event that
+/// you write with [`with_unchecked_postcard`]. Needs the feature `postcard`.
 ///
 /// ```
 /// use disruptor_journal::check_postcard;
@@ -81,29 +75,24 @@ pub fn from_postcard<T: DeserializeOwned>(value: &mut T, bytes: &[u8]) -> Result
 /// # Errors
 /// If it cannot be encoded or decoded, or if the decoded value encodes to other bytes.
 pub fn check_postcard<T: Serialize + DeserializeOwned>(value: &T) -> Result<(), BoxError> {
-    let encode = |value: &T| {
-        let mut bytes = Buffer::new();
-        with_postcard(value, &mut Encoder(&mut bytes)).map(|()| bytes)
-    };
-    let bytes = encode(value)?;
-    let again = encode(&decode(&bytes)?)?;
-    if *again != *bytes {
-        return Err(changed::<T>());
-    }
-    Ok(())
+    with_postcard(value, &mut Encoder(&mut Buffer::new()))
 }
 
-fn changed<T>() -> BoxError {
-    format!("a `{}` was decoded as a different value", type_name::<T>()).into()
+#[cold]
+fn unreadable<T>(cause: &str) -> BoxError {
+    format!(
+        "a `{}` wouldn't read back ({cause}): remove serde's `tag`, `untagged` and `skip` attributes, store \
+         a `serde_json::Value` as text, and replace `HashMap` and `HashSet` with `BTreeMap` and `BTreeSet`",
+        type_name::<T>()
+    )
+    .into()
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| match error {
-        postcard::Error::WontImplement => BoxError::from(format!(
-            "a `{}` cannot be decoded: it needs type information, and postcard stores no types \
-             (`#[serde(untagged)]`, `tag` and `flatten` all need them)",
-            type_name::<T>()
-        )),
+        postcard::Error::WontImplement => {
+            BoxError::from("the type needs to know what it reads, and postcard stores no types")
+        }
         error => error.into(),
     })?;
     match rest.len() {

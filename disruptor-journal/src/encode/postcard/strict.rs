@@ -1,9 +1,7 @@
-//! Writes the same bytes as `postcard::Serializer`, but rejects values that postcard could not decode.
+//! Writes the same bytes as `postcard::Serializer`, and notices the parts that a value leaves out.
+//! Reading back misses those, because the later bytes may move up and form another valid value.
 
-use std::any::type_name;
 use std::fmt::Display;
-use std::panic::Location;
-use std::path::Path;
 
 use disruptor_runtime::BoxError;
 use postcard::ser_flavors::Flavor;
@@ -11,17 +9,13 @@ use serde::ser::{self, Serialize};
 
 use crate::encode::Encoder;
 
-/// Types that can hold any kind of value. They can only be decoded from a self-describing format.
-const ANY: [&str; 5] = [
-    "serde_json::value::Value",
-    "serde_json::number::Number",
-    "serde_yaml::value::Value",
-    "toml::value::Value",
-    "ciborium::value::Value",
-];
-
-pub(super) fn write<T: Serialize + ?Sized>(value: &T, into: &mut Encoder<'_>) -> Result<(), BoxError> {
-    Ok(Strict(postcard::Serializer { output: Output(into) }).part(value)?)
+/// Returns a hash of the lengths of the value's tuple structs and tuple variants. Only those lengths show
+/// that `skip_serializing_if` has left out an unnamed field.
+#[inline]
+pub(super) fn write<T: Serialize + ?Sized>(value: &T, into: &mut Encoder<'_>) -> Result<u64, BoxError> {
+    let mut strict = Strict(postcard::Serializer { output: Output(into) }, 0);
+    value.serialize(&mut strict)?;
+    Ok(strict.1)
 }
 
 struct Output<'a, 'b>(&'a mut Encoder<'b>);
@@ -78,42 +72,13 @@ fn refused(message: impl Display) -> Refused {
     ser::Error::custom(message)
 }
 
-/// True if a struct's first field is the variant's name, as written by `#[serde(tag = "…")]`.
-///
-/// A derived `Serialize` passes a bare `str` only for a tag. A hand-written `Serialize` may pass a `str` for
-/// any field. Source locations tell the two apart: in derived code, the call that began the struct (`begun`)
-/// and the call that writes the field (`caller`) are both located at the `derive`.
-#[inline]
-fn is_tag<T: ?Sized>(begun: Option<&Location<'_>>, caller: &Location<'_>) -> bool {
-    type_name::<T>().ends_with("::AdjacentlyTaggedEnumVariant")
-        || (type_name::<T>() == "str" && begun.is_some_and(|begun| begun == caller || is_tagging(caller)))
-}
-
-/// True if the caller is serde's internal code that inserts the tag of a newtype variant into the struct that
-/// the variant wraps.
-fn is_tagging(caller: &Location<'_>) -> bool {
-    Path::new(caller.file()).ends_with("src/private/ser.rs")
-}
-
-#[cold]
-fn tagged(tag: impl Display) -> Refused {
-    refused(format_args!(
-        "postcard could not decode a type with `#[serde(tag = \"{tag}\")]`: remove the attribute"
-    ))
-}
-
-struct Strict<F: Flavor>(postcard::Serializer<F>);
+/// The second field is the hash that [`write`] returns.
+struct Strict<F: Flavor>(postcard::Serializer<F>, u64);
 
 impl<F: Flavor> Strict<F> {
     #[inline]
-    fn part<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refused> {
-        if ANY.contains(&type_name::<T>()) {
-            return Err(refused(format_args!(
-                "postcard could not decode a `{}`, since it stores no types: journal it as text",
-                type_name::<T>()
-            )));
-        }
-        value.serialize(self)
+    fn note_length(&mut self, length: usize) {
+        self.1 = self.1.wrapping_mul(0x0100_0000_01b3).wrapping_add(length as u64 + 1);
     }
 }
 
@@ -121,8 +86,6 @@ impl<F: Flavor> Strict<F> {
 struct Fields<'a, F: Flavor> {
     serializer: &'a mut Strict<F>,
     name: &'static str,
-    /// The source location of the call that began the struct. Cleared once the first field is written.
-    begun: Option<&'static Location<'static>>,
 }
 
 /// A sequence or map that is being written.
@@ -190,7 +153,7 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
     #[inline]
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<(), Refused> {
         ser::Serializer::serialize_some(&mut self.0, &())?;
-        self.part(value)
+        value.serialize(self)
     }
 
     #[inline]
@@ -199,7 +162,7 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
         _: &'static str,
         value: &T,
     ) -> Result<(), Refused> {
-        self.part(value)
+        value.serialize(self)
     }
 
     #[inline]
@@ -211,7 +174,7 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
         value: &T,
     ) -> Result<(), Refused> {
         ser::Serializer::serialize_unit_variant(&mut self.0, name, index, variant)?;
-        self.part(value)
+        value.serialize(self)
     }
 
     #[inline]
@@ -237,12 +200,13 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
 
     #[inline]
     fn serialize_tuple(self, _: usize) -> Result<Fields<'a, F>, Refused> {
-        Ok(Fields { serializer: self, name: "", begun: None })
+        Ok(Fields { serializer: self, name: "" })
     }
 
     #[inline]
-    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Fields<'a, F>, Refused> {
-        Ok(Fields { serializer: self, name, begun: None })
+    fn serialize_tuple_struct(self, name: &'static str, length: usize) -> Result<Fields<'a, F>, Refused> {
+        self.note_length(length);
+        Ok(Fields { serializer: self, name })
     }
 
     #[inline]
@@ -251,21 +215,16 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
         name: &'static str,
         index: u32,
         variant: &'static str,
-        _: usize,
+        length: usize,
     ) -> Result<Fields<'a, F>, Refused> {
+        self.note_length(length);
         ser::Serializer::serialize_unit_variant(&mut self.0, name, index, variant)?;
-        Ok(Fields { serializer: self, name: variant, begun: None })
+        Ok(Fields { serializer: self, name: variant })
     }
 
     #[inline]
-    #[track_caller]
     fn serialize_struct(self, name: &'static str, _: usize) -> Result<Fields<'a, F>, Refused> {
-        // This is not a Rust name: serde_json, toml and others use such names to mark values that only their
-        // own format understands.
-        if name.starts_with('$') {
-            return Err(refused(format_args!("postcard could not decode a `{name}`: journal it as text")));
-        }
-        Ok(Fields { serializer: self, name, begun: Some(Location::caller()) })
+        Ok(Fields { serializer: self, name })
     }
 
     #[inline]
@@ -277,7 +236,7 @@ impl<'a, F: Flavor> ser::Serializer for &'a mut Strict<F> {
         _: usize,
     ) -> Result<Fields<'a, F>, Refused> {
         ser::Serializer::serialize_unit_variant(&mut self.0, name, index, variant)?;
-        Ok(Fields { serializer: self, name: variant, begun: None })
+        Ok(Fields { serializer: self, name: variant })
     }
 }
 
@@ -290,7 +249,7 @@ macro_rules! tuples {
 
             #[inline]
             fn $part<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refused> {
-                self.serializer.part(value)
+                value.serialize(&mut *self.serializer)
             }
 
             #[inline]
@@ -315,16 +274,12 @@ macro_rules! structs {
             type Error = Refused;
 
             #[inline]
-            #[track_caller]
             fn serialize_field<T: Serialize + ?Sized>(
                 &mut self,
-                key: &'static str,
+                _: &'static str,
                 value: &T,
             ) -> Result<(), Refused> {
-                if is_tag::<T>(self.begun.take(), Location::caller()) {
-                    return Err(tagged(key));
-                }
-                self.serializer.part(value)
+                value.serialize(&mut *self.serializer)
             }
 
             #[cold]
@@ -363,7 +318,7 @@ impl<F: Flavor> ser::SerializeSeq for Elements<'_, F> {
     #[inline]
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refused> {
         self.due = self.due.wrapping_sub(1);
-        self.serializer.part(value)
+        value.serialize(&mut *self.serializer)
     }
 
     #[inline]
@@ -377,28 +332,14 @@ impl<F: Flavor> ser::SerializeMap for Elements<'_, F> {
     type Error = Refused;
 
     #[inline]
-    #[track_caller]
-    fn serialize_entry<K: Serialize + ?Sized, V: Serialize + ?Sized>(
-        &mut self,
-        key: &K,
-        value: &V,
-    ) -> Result<(), Refused> {
-        if type_name::<V>() == "str" && is_tagging(Location::caller()) {
-            return Err(tagged("…"));
-        }
-        self.serialize_key(key)?;
-        self.serialize_value(value)
-    }
-
-    #[inline]
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Refused> {
         self.due = self.due.wrapping_sub(1);
-        self.serializer.part(key)
+        key.serialize(&mut *self.serializer)
     }
 
     #[inline]
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Refused> {
-        self.serializer.part(value)
+        value.serialize(&mut *self.serializer)
     }
 
     #[inline]

@@ -8,14 +8,14 @@ use serde_json::json;
 
 use super::*;
 
-fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, String> {
+fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Vec<u8>, String> {
     let mut bytes = Buffer::new();
     with_postcard(value, &mut Encoder(&mut bytes)).map_err(|error| error.to_string())?;
     Ok(bytes.to_vec())
 }
 
 /// The error message for a value that is rejected when it is encoded.
-fn refusal<T: Serialize + Debug>(value: &T) -> String {
+fn refusal<T: Serialize + DeserializeOwned + Debug>(value: &T) -> String {
     encode(value).expect_err(&format!("{value:?} could not be decoded"))
 }
 
@@ -106,24 +106,8 @@ struct SkipsInTuple(
     #[serde(default)] u64,
 );
 
-/// Hand-written, with a `str` field that is not a tag.
-#[derive(Debug, Deserialize)]
-struct ByHand {
-    #[allow(dead_code, reason = "it is only written")]
-    name: String,
-}
-
-impl Serialize for ByHand {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        use ser::SerializeStruct;
-        let mut fields = serializer.serialize_struct("ByHand", 1)?;
-        fields.serialize_field("name", self.name.as_str())?;
-        fields.end()
-    }
-}
-
 /// Reports a length that is one more than its number of elements.
-#[derive(Debug)]
+#[derive(Debug, Deserialize)]
 struct Miscounts;
 
 impl Serialize for Miscounts {
@@ -145,7 +129,6 @@ fn values_that_postcard_carries_are_written_as_postcard_writes_them() {
     survives(&Event::Named { text: "a".to_owned(), bytes: vec![0; 300], map });
     survives(&Event::Wrapped(Untold([127, 0, 0, 1].into())));
     survives(&Skips { note: Some("always there".to_owned()), ..Skips::default() });
-    survives(&ByHand { name: "XETR".to_owned() });
 }
 
 #[test]
@@ -163,20 +146,20 @@ fn a_tag_is_refused() {
     let map = BTreeMap::from([("a".to_owned(), 7)]);
     for value in [Tagged::Nothing, Tagged::Buy { id: 7 }, Tagged::Skips(skips), Tagged::Map(map)] {
         let said = refusal(&Some(value));
-        assert!(said.contains("`#[serde(tag = "), "{said}");
+        assert!(said.contains("remove serde's `tag`"), "{said}");
     }
     for value in [Adjacent::Nothing, Adjacent::Number(7), Adjacent::Pair(7, 8), Adjacent::Named { id: 7 }] {
         let said = refusal(&value);
-        assert!(said.contains("`#[serde(tag = \"kind\")]`"), "{said}");
+        assert!(said.contains("remove serde's `tag`"), "{said}");
     }
-    assert!(refusal(&TaggedStruct { id: 7 }).contains("`#[serde(tag = \"type\")]`"));
+    assert!(refusal(&TaggedStruct { id: 7 }).contains("remove serde's `tag`"));
 }
 
 #[test]
 fn values_of_any_kind_are_refused() {
     for value in [json!({"a": 1}), json!(7), json!(null)] {
         let said = refusal(&(1, value));
-        assert!(said.contains("a `serde_json::value::Value`") && said.contains("as text"), "{said}");
+        assert!(said.contains("stores no types") && said.contains("as text"), "{said}");
     }
 }
 
@@ -192,10 +175,7 @@ fn lengths_that_are_unknown_or_wrong_are_refused() {
 fn a_check_finds_what_writing_cannot_see() {
     for value in [Untagged::Number(7), Untagged::Text("a".to_owned())] {
         let said = check_postcard(&value).expect_err("postcard stores no types").to_string();
-        assert!(
-            said.contains("Untagged` cannot be decoded") && said.contains("`#[serde(untagged)]`"),
-            "{said}"
-        );
+        assert!(said.contains("Untagged` wouldn't read back") && said.contains("`untagged`"), "{said}");
     }
     // The variants after a skipped variant are numbered differently when they are decoded.
     for value in [SkipsVariant::First, SkipsVariant::Second] {
@@ -204,6 +184,8 @@ fn a_check_finds_what_writing_cannot_see() {
     assert!(check_postcard(&WrittenLess { id: 7, _secret: 8 }).is_err());
     assert!(check_postcard(&SkipsInTuple(None, 1)).is_err());
     survives(&SkipsInTuple(Some(7), 1));
+    // This would be read as `Some(3)`, 50 and `[9]`, which have the same bytes.
+    assert!(refusal(&(SkipsInTuple(None, 1), vec![50_u8, 1, 9])).contains("a different value"));
 }
 
 #[test]
@@ -216,7 +198,7 @@ fn bytes_behind_a_value_are_refused() {
 }
 
 #[test]
-fn a_checked_value_that_cannot_be_decoded_is_refused_when_it_is_written() {
+fn a_value_that_cannot_be_decoded_is_refused_when_it_is_written() {
     #[derive(Serialize, Deserialize)]
     #[serde(untagged)]
     enum Untagged {
@@ -224,9 +206,9 @@ fn a_checked_value_that_cannot_be_decoded_is_refused_when_it_is_written() {
     }
     let mut bytes = Buffer::new();
     let mut into = Encoder(&mut bytes);
-    with_checked_postcard(&7_u64, &mut into).expect("it can be decoded");
-    with_checked_postcard(&(1_u8, "two".to_owned()), &mut into).expect("it can be decoded");
-    with_postcard(&Untagged::Number(7), &mut into).expect("nothing shows that it can't be decoded");
-    let refused = with_checked_postcard(&Untagged::Number(7), &mut into).expect_err("it can't be decoded");
+    with_postcard(&7_u64, &mut into).expect("it can be decoded");
+    with_postcard(&(1_u8, "two".to_owned()), &mut into).expect("it can be decoded");
+    with_unchecked_postcard(&Untagged::Number(7), &mut into).expect("nothing shows that it can't be decoded");
+    let refused = with_postcard(&Untagged::Number(7), &mut into).expect_err("it can't be decoded");
     assert!(refused.to_string().contains("postcard stores no types"), "{refused}");
 }

@@ -10,7 +10,7 @@ pub mod packet;
 use std::fmt;
 use std::str::FromStr;
 
-use disruptor_journal::{BoxError, Decode, Encode, Encoder, from_postcard, with_postcard};
+use disruptor_journal::{BoxError, Decode, Encode, Encoder, from_postcard, with_unchecked_postcard};
 use serde::{Deserialize, Serialize, Serializer, de};
 
 /// The largest quantity of an order.
@@ -145,7 +145,7 @@ pub enum Market {
 
 impl Encode for Market {
     fn encode(&self, into: &mut Encoder<'_>) -> Result<(), BoxError> {
-        with_postcard(self, into)
+        with_unchecked_postcard(self, into)
     }
 }
 

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use disruptor_engine::{BoxError, Sequence};
-use disruptor_journal::{Check, Journal, Options, with_postcard};
+use disruptor_journal::{Check, Journal, Options, with_unchecked_postcard};
 
 use super::session::{Position, Record};
 
@@ -48,7 +48,8 @@ impl Store {
     /// Stores messages with one sync, and then writes them to the client.
     pub(super) fn send(&mut self, records: &[Record], client: &mut impl Write) -> Result<(), BoxError> {
         for (index, record) in records.iter().enumerate() {
-            self.journal.append_with(index + 1 == records.len(), |into| with_postcard(record, into))?;
+            self.journal
+                .append_with(index + 1 == records.len(), |into| with_unchecked_postcard(record, into))?;
             self.position = Some(record.position);
         }
         Ok(records.iter().try_for_each(|record| client.write_all(&record.encode(&self.client, None)))?)
