@@ -76,7 +76,7 @@ impl Client {
 
     /// Posts JSON to any path. The request isn't retried if it may have had an effect.
     pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, Error> {
-        let body = serde_json::to_vec(body).map_err(Error::data)?;
+        let body = crate::json::to_vec(body)?;
         self.http.json(&Call::raw("POST", path.to_owned()).body("application/json", &body))
     }
 }

@@ -30,7 +30,7 @@ impl Pipeline {
 
     /// Like [`resend`](Self::resend), but replaces the event's data.
     pub fn resend_with<T: Serialize + ?Sized>(&self, number: u64, data: &T) -> Result<Published, Error> {
-        let data = serde_json::to_vec(data).map_err(Error::data)?;
+        let data = crate::json::to_vec(data)?;
         let call = self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number);
         self.client.http.json(&call.body("application/json", &data))
     }

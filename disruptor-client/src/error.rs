@@ -36,7 +36,7 @@ pub enum Error {
         /// What is wrong.
         reason: String,
     },
-    /// An event can't be serialized as JSON.
+    /// A value wasn't sent: it can't be serialized, or it or its binary reply would be read as another value.
     Data {
         /// What is wrong.
         reason: String,

@@ -56,6 +56,7 @@ mod fork;
 mod group;
 mod http;
 mod instance;
+mod json;
 mod key;
 mod monitor;
 mod pipeline;

@@ -87,7 +87,7 @@ impl Client {
         events: &BTreeMap<&str, Vec<T>>,
         id: Option<&str>,
     ) -> Result<BTreeMap<String, Published>, Error> {
-        let body = serde_json::to_vec(events).map_err(Error::data)?;
+        let body = crate::json::to_vec(events)?;
         let id = id.map(str::to_owned).or_else(|| new_key(&self.http.settings));
         let mut call = Call::new("POST /api/v1/events/batch", &[]).body("application/json", &body);
         call.headers.extend(id.as_deref().map(|id| ("idempotency-key", id)));
@@ -379,7 +379,7 @@ fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 /// Appends an event as JSON on one line.
 fn write_line<T: Serialize + ?Sized>(event: &T, line: &mut Vec<u8>) -> Result<(), String> {
     let begin = line.len();
-    serde_json::to_writer(&mut *line, event).map_err(|error| error.to_string())?;
+    crate::json::write(event, line)?;
     // Raw JSON may contain line breaks, but only between tokens, so they are safe to replace.
     line[begin..].iter_mut().filter(|byte| matches!(byte, b'\n' | b'\r')).for_each(|byte| *byte = b' ');
     Ok(())

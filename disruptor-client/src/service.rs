@@ -13,6 +13,7 @@ use crate::connection::{
     Connection, Encoding, OnClose, Pending, QueryOptions, Turn, call_request, query_request,
 };
 use crate::error::Error;
+use crate::json;
 use crate::key::{makes_keys, new_key};
 use crate::pipeline::Pipeline;
 use crate::session::Session;
@@ -57,16 +58,19 @@ impl Client {
 
 impl Service {
     /// Returns a handle whose calls and their replies travel as [postcard](https://docs.rs/postcard), also in its
-    /// sessions. The service's input and reply must not have `stored_as_json!`.
+    /// sessions. The service's input and reply need `stored_as_binary!`, unless they are numbers, text or
+    /// bytes.
     ///
-    /// Postcard has no names and no types, so use the service's own input and reply types: a literal `5` is an `i32`,
-    /// which a `u64` reads as 10. Queries stay JSON, and
-    /// so do calls with an [id](ServiceRequest::id) or a timeout. Binary handles share a connection of their own,
-    /// so their calls have no order with those of other handles.
+    /// Postcard has no names and no types, so each call is checked against the service's types, and fails
+    /// with [`Error::Data`] before it is sent if its input or its reply would be misread. The first call
+    /// waits for the connection, which brings those types.
+    ///
+    /// Queries stay JSON, and so do calls with an [id](ServiceRequest::id) or a timeout. Binary handles share
+    /// a connection of their own, so their calls have no order with those of other handles.
     ///
     /// ```no_run
     /// let counter = disruptor_client::Client::new("127.0.0.1:8080")?.service("counter").binary();
-    /// println!("{}", counter.call::<i64>(&5_i32)?.reply);
+    /// println!("{}", counter.call::<i64>(&5_i64)?.reply);
     /// # Ok::<(), disruptor_client::Error>(())
     /// ```
     #[must_use]
@@ -85,7 +89,8 @@ impl Service {
     }
 
     /// Starts a call without waiting for its reply. The calls of one thread are applied in order. This blocks
-    /// only while the connection has as many calls in flight as the server allows.
+    /// only while the connection has as many calls in flight as the server allows, or while a
+    /// [binary](Self::binary) call waits for the service's types.
     ///
     /// ```no_run
     /// let counter = disruptor_client::Client::new("127.0.0.1:8080")?.service("counter");
@@ -97,7 +102,8 @@ impl Service {
     /// ```
     ///
     /// # Errors
-    /// Returns [`Error::Data`] if the input can't be serialized. The [`Pending`] reports all other errors.
+    /// Returns [`Error::Data`] if the input can't be serialized, if it would arrive as another value, or if
+    /// `R` would misread a binary reply. The [`Pending`] reports all other errors.
     pub fn send<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Pending<R>, Error> {
         self.connection.of_this_process().send(input, None)
     }
@@ -282,7 +288,7 @@ impl ServiceRequest<'_> {
         {
             return connection.send(input, None)?.wait();
         }
-        self.call_bytes("application/json", &serde_json::to_vec(input).map_err(Error::data)?)
+        self.call_bytes("application/json", &json::to_vec(input)?)
     }
 
     /// Like [`call`](Self::call), but sends these bytes with this content type.
@@ -294,7 +300,7 @@ impl ServiceRequest<'_> {
 
     /// Sends the query, as [`Service::query`] does.
     pub fn query<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
-        self.query_bytes(&serde_json::to_vec(query).map_err(Error::data)?)
+        self.query_bytes(&json::to_vec(query)?)
     }
 
     /// Like [`query`](Self::query), but sends a query that is already JSON.

@@ -14,8 +14,9 @@ use super::client_session::Arrival;
 use super::handshake::{Stream, Timeouts, broken, parse_problem};
 use super::link::Link;
 use super::table::{Id, Terms};
+use super::types::input_has_changed;
 use super::watcher::{WakeUp, Watcher};
-use super::{Connection, State};
+use super::{Connection, Encoding, State};
 use crate::error::Error;
 use crate::http::{CONNECT_TIMEOUT, Settings};
 use crate::retry::Retries;
@@ -337,7 +338,11 @@ impl<'a> Conversation<'a> {
                 credit: credit @ 1..,
                 max_message_bytes,
                 sequence,
+                types,
             })) => {
+                if self.connection.encoding == Encoding::Binary && !self.connection.builds.meet(types) {
+                    state.table.give_up_calls(&input_has_changed());
+                }
                 let max_message_bytes = (max_message_bytes as usize).max(MIN_MESSAGE_BYTES);
                 state.table.begin(Terms { credit: credit as usize, max_message_bytes }, sequence);
                 state.was_welcomed = true;

@@ -99,7 +99,8 @@ impl Driver<'_> {
     fn fetch(&self) {
         let Connection { http, service, .. } = self.connection;
         let Some((id, body, query)) = self.connection.state().table.next_request() else { return };
-        if self.connection.encoding_of(query.as_ref()) == Encoding::Binary {
+        let only_connects = query.as_ref().is_some_and(|it| it.only_connects);
+        if only_connects || self.connection.encoding_of(query.as_ref()) == Encoding::Binary {
             self.connection.update(|state| state.table.settle(id, Err(needs_json())));
             return;
         }

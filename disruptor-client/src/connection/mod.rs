@@ -19,6 +19,7 @@
 //! | `loan` | when a caller that blocks reads the link, in place of the thread |
 //! | `reading` | how it does that |
 //! | `encoding` | JSON or postcard |
+//! | `types` | whether a binary call fits the service's types |
 //! | `requests` | the same calls and queries over HTTP |
 
 mod calls;
@@ -34,6 +35,7 @@ mod reading;
 mod requests;
 mod shared;
 mod table;
+mod types;
 mod wait_queues;
 mod watcher;
 
@@ -41,6 +43,7 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::fmt;
 use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -61,6 +64,7 @@ pub use pending::Pending;
 pub(crate) use pending::{block_on, block_until};
 pub(crate) use requests::{QueryOptions, call_request, query_request};
 use table::MAX_KEPT_BYTES;
+use types::{Build, Builds, input_has_changed};
 
 type State = shared::State<Link>;
 
@@ -89,6 +93,8 @@ pub(crate) struct Connection {
     http: Arc<Http>,
     service: String,
     encoding: Encoding,
+    /// It grows only while the state is locked.
+    builds: Builds,
     /// Set for good once a server has turned out not to offer WebSockets to this client.
     uses_http: AtomicBool,
     /// A fork must not touch the state: it has no thread for it, and its lock may be held for good.
@@ -134,6 +140,7 @@ impl Connection {
             http,
             service: service.to_owned(),
             encoding,
+            builds: Builds::default(),
             maker: Maker::this_process(),
             state: Mutex::new(State::new(encoding, session)),
             of_fork: OnceLock::new(),
@@ -193,20 +200,32 @@ impl Connection {
         Turn::Http
     }
 
-    /// Starts a call, or a query if there are options. Blocks while the table is full.
-    pub(crate) fn send<R>(
+    /// Starts a call, or a query if there are options. Blocks while the table is full, or a binary call needs
+    /// the service's types.
+    pub(crate) fn send<R: DeserializeOwned>(
         self: &Arc<Self>,
         body: &(impl Serialize + ?Sized),
         query: Option<&QueryOptions>,
     ) -> Result<Pending<R>, Error> {
         self.check_process()?;
         let encoding = self.encoding_of(query);
+        let build = match (encoding == Encoding::Binary).then(|| self.builds.check_call::<R>(body)) {
+            None => None,
+            Some(Ok(build)) => Some(build),
+            Some(Err(_)) => {
+                let mut connecting = pin!(self.connect());
+                if let Err(error) = block_on(|context| connecting.as_mut().poll(context)) {
+                    return Ok(self.failed(error));
+                }
+                Some(self.builds.check_call::<R>(body)?)
+            }
+        };
         with_buffer(|buffer| {
             encoding.write(body, buffer)?;
-            let wait = || pending::block_on(|context| self.poll_add(buffer, query, context));
-            Ok(self.try_add(buffer, query, None).unwrap_or_else(wait))
+            let wait = || pending::block_on(|context| self.poll_add(buffer, query, build, context));
+            Ok(self.try_add(buffer, query, build, None).unwrap_or_else(wait))
         })
-        .map(|slot| Pending::new(Arc::clone(self), slot, encoding))
+        .map(|slot| Pending::new(Arc::clone(self), slot, build.map(|it| it.number)))
     }
 
     #[inline]
@@ -215,45 +234,77 @@ impl Connection {
     }
 
     /// Like [`send`](Self::send), for a task.
-    pub(crate) async fn send_async<R>(
+    pub(crate) async fn send_async<R: DeserializeOwned>(
         self: &Arc<Self>,
         body: &(impl Serialize + ?Sized),
         query: Option<&QueryOptions>,
     ) -> Result<Pending<R>, Error> {
         self.check_process()?;
         let encoding = self.encoding_of(query);
+        let build = match (encoding == Encoding::Binary).then(|| self.builds.check_call::<R>(body).ok()) {
+            None => None,
+            Some(Some(build)) => Some(build),
+            Some(None) => {
+                // Boxed, so that this rare wait doesn't enlarge the future of every call.
+                Box::pin(self.connect()).await?;
+                Some(self.builds.check_call::<R>(body)?)
+            }
+        };
         // Only a task that has to wait needs a buffer of its own.
         let added = with_buffer(|buffer| {
             encoding.write(body, buffer)?;
-            Ok::<_, Error>(self.try_add(buffer, query, None).ok_or_else(|| std::mem::take(buffer)))
+            Ok::<_, Error>(self.try_add(buffer, query, build, None).ok_or_else(|| std::mem::take(buffer)))
         });
         let slot = match added? {
             Ok(slot) => slot,
-            Err(body) => poll_fn(|context| self.poll_add(&body, query, context)).await,
+            Err(body) => poll_fn(|context| self.poll_add(&body, query, build, context)).await,
         };
-        Ok(Pending::new(Arc::clone(self), slot, encoding))
+        Ok(Pending::new(Arc::clone(self), slot, build.map(|it| it.number)))
+    }
+
+    /// Waits until a server has welcomed this client. Without a link, the service's types are unknown, or
+    /// may be those of an earlier build, so they are no reason to refuse a call.
+    async fn connect(self: &Arc<Self>) -> Result<(), Error> {
+        let query = QueryOptions { only_connects: true, ..QueryOptions::default() };
+        let slot = poll_fn(|context| self.poll_add(b"", Some(&query), None, context)).await;
+        Pending::<()>::new(Arc::clone(self), slot, None).await.map(drop)
+    }
+
+    #[cold]
+    fn failed<R>(self: &Arc<Self>, error: Error) -> Pending<R> {
+        let slot = self.state().table.add_failed(error);
+        Pending::new(Arc::clone(self), slot, None)
     }
 
     fn poll_add(
         self: &Arc<Self>,
         body: &[u8],
         query: Option<&QueryOptions>,
+        build: Option<&Build>,
         context: &mut Context<'_>,
     ) -> Poll<u32> {
-        self.try_add(body, query, Some(context.waker())).map_or(Poll::Pending, Poll::Ready)
+        self.try_add(body, query, build, Some(context.waker())).map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// Adds a request to the table, sees to it that it is sent, and returns its slot.
+    /// Adds a request to the table, sees to it that it is sent, and returns its slot. A binary call has been
+    /// checked against `build`.
     fn try_add(
         self: &Arc<Self>,
         body: &[u8],
         query: Option<&QueryOptions>,
+        build: Option<&Build>,
         waker: Option<&Waker>,
     ) -> Option<u32> {
         let mut state = self.state();
         let is_lone = state.table.expects_lone_request();
         if let Some(refusal) = state.session.as_ref().and_then(ClientSession::refusal) {
             return Some(state.table.add_failed(refusal));
+        }
+        if build.is_some_and(Build::is_outdated) {
+            return Some(state.table.add_failed(input_has_changed()));
+        }
+        if query.is_some_and(|it| it.only_connects) && state.link.is_some() {
+            return Some(state.table.add_connected());
         }
         let Some(slot) = state.table.try_add(body, query, waker) else {
             state.loan.recall();

@@ -23,13 +23,14 @@ pub struct Pending<R> {
     connection: Arc<Connection>,
     /// `None` once the outcome has been returned.
     slot: Option<u32>,
-    encoding: Encoding,
+    /// For a binary call, the number of the build against which it was checked.
+    build: Option<usize>,
     reply: PhantomData<fn() -> R>,
 }
 
 impl<R> Pending<R> {
-    pub(super) fn new(connection: Arc<Connection>, slot: u32, encoding: Encoding) -> Self {
-        Self { connection, slot: Some(slot), encoding, reply: PhantomData }
+    pub(super) fn new(connection: Arc<Connection>, slot: u32, build: Option<usize>) -> Self {
+        Self { connection, slot: Some(slot), build, reply: PhantomData }
     }
 
     /// Returns true if the outcome has arrived, so that [`wait`](Self::wait) won't block.
@@ -107,10 +108,16 @@ impl<R: DeserializeOwned> Pending<R> {
             };
             drop(state);
             self.slot = None;
-            Poll::Ready(Ok(Reply::new(
-                sequence.map_err(|error| *error)?,
-                self.encoding.read(&self.connection.http, payload)?,
-            )))
+            let sequence = sequence.map_err(|error| *error)?;
+            let Connection { http, builds, .. } = &*self.connection;
+            let encoding = if let Some(build) = self.build {
+                let changed = |cause| http.wrong(format!("the call was applied, but {cause}"));
+                builds.check_later_replies::<R>(build).map_err(changed)?;
+                Encoding::Binary
+            } else {
+                Encoding::Json
+            };
+            Poll::Ready(Ok(Reply::new(sequence, encoding.read(http, payload)?)))
         })
     }
 }

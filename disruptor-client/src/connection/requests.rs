@@ -16,6 +16,8 @@ pub(crate) struct QueryOptions {
     /// The sequence that the state must include, or `STALE`. Without one, the query is linearizable.
     pub(crate) after: Option<i64>,
     pub(crate) name: Option<String>,
+    /// Whether a welcome answers it, so that it is never sent. It waits and fails like any other query.
+    pub(crate) only_connects: bool,
 }
 
 /// Returns a call that still needs its body.

@@ -207,6 +207,15 @@ impl Table {
         slot
     }
 
+    /// Returns the slot of a query that only connects, while there is a link.
+    pub(super) fn add_connected(&mut self) -> u32 {
+        let index = self.free_slot();
+        let slot = &mut self.slots[index as usize];
+        slot.bytes.extend_from_slice(b"null");
+        slot.state = SlotState::Replied(self.seen);
+        index
+    }
+
     #[inline]
     fn free_slot(&mut self) -> u32 {
         self.free.pop().unwrap_or_else(|| {
@@ -349,6 +358,9 @@ impl Table {
         (self.terms, self.seen, self.unsent, self.acknowledged) = (terms, sequence, self.calls.first(), 0);
         self.queries.iter_mut().for_each(|query| query.is_sent = false);
         self.cancelled.clear();
+        while let Some(query) = self.queries.iter().find(|query| query.options.only_connects) {
+            self.settle(Id::Query(query.number), Ok((sequence, b"null")));
+        }
         self.woken.append(&mut self.blocked);
     }
 
@@ -394,7 +406,7 @@ impl Table {
             }
         }
         while let Some(query) = self.queries.iter_mut().find(|it| !it.is_sent && it.retry_at.is_none()) {
-            let (QueryOptions { timeout, after, name }, body) =
+            let (QueryOptions { timeout, after, name, .. }, body) =
                 (&query.options, &self.slots[query.slot as usize].bytes);
             let (number, name) = (query.number, name.as_deref().unwrap_or_default());
             let bytes = name.len() + body.len();
@@ -525,6 +537,13 @@ impl Table {
         let sent = self.unanswered().filter(|(id, _)| self.may_be_applied(*id));
         for (id, _) in sent.collect::<Vec<_>>() {
             self.fail(id, error.clone());
+        }
+    }
+
+    /// Fails all calls, and leaves the queries.
+    pub(super) fn give_up_calls(&mut self, error: &Error) {
+        for (number, _) in self.calls.unanswered(0).collect::<Vec<_>>() {
+            self.fail(Id::Call(number), error.clone());
         }
     }
 

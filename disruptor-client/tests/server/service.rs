@@ -9,10 +9,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
-use disruptor_client::api::wire::{Frame, VERSION};
-use disruptor_client::{Client, Code, ConnectionFault, Error, Pending, Service};
+use disruptor_client::api::wire::{Frame, Frames, Outcome, VERSION};
+use disruptor_client::{Client, Code, ConnectionFault, ConnectionPhase, Error, Pending, Service};
 use disruptor_server::{Builder, Role, Served, Server, Token};
 use disruptor_service::{disruptor, state_as_json};
+use disruptor_shape::{Format, Shape};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use testkit::{LONG, free_port, scaled, until, within};
@@ -121,13 +122,12 @@ fn binary_and_json_clients_call_the_same_service() {
         }
         assert_eq!(binary.send_query::<i64>(&()).expect("JSON").wait().expect("an answer").reply, 15);
 
-        let refusal =
-            |service: &Service| service.call::<Statement>(&7).expect_err("it is refused").to_string();
+        let refusal = |service: &Service| service.call::<i64>(&7).expect_err("it is refused").to_string();
         assert!(refusal(&binary).contains("the service's own type"), "{}", refusal(&binary));
         assert!(refusal(&client.service("custom").binary()).contains("takes no binary calls"));
         let unread = binary.call::<String>(&deposit).expect_err("the reply has another type").to_string();
-        assert!(unread.contains("the call was applied"), "{unread}");
-        assert_eq!(json.query::<i64>(&()).expect("an answer").reply, 20);
+        assert!(unread.contains("`reply` is a struct, and would be read as string"), "{unread}");
+        assert_eq!(json.query::<i64>(&()).expect("an answer").reply, 15);
     });
 }
 
@@ -178,11 +178,10 @@ fn a_binary_value_that_would_be_read_as_another_is_refused() {
         let client = Client::builder(server.address().to_string()).retry_for(LONG).build().expect("a URL");
         let orders = client.service("orders").binary();
         let deep = (0..200).fold(Order::Nothing, |inner, _| Order::Inner(Box::new(inner)));
-        let endless_ticks = (1_u8, u64::MAX >> 1);
         let refusals = [
-            (orders.call::<Order>(&Order::Pay(5)), "the input can't be stored"),
+            (orders.call::<Order>(&Order::Pay(5)), "`input.Pay` has the position of `Refund`"),
             (orders.call::<Order>(&deep), "nested too deeply"),
-            (orders.call::<Order>(&endless_ticks), "too many elements"),
+            (orders.call::<Order>(&Order::Ticks(vec![(); 100_000])), "too many elements"),
             (orders.call::<Order>(&Order::Ticks(vec![(); 1_000])), "would read back as a different value"),
             (client.service("notes").binary().call::<Order>(&Note(1)), "`stored_as_json!`"),
         ];
@@ -191,6 +190,131 @@ fn a_binary_value_that_would_be_read_as_another_is_refused() {
             assert!(error.contains(cause), "{error}");
         }
     });
+}
+
+#[test]
+fn a_binary_call_that_would_be_misread_is_refused_before_it_is_applied() {
+    #[derive(Serialize)]
+    struct Shifted {
+        #[serde(skip_serializing_if = "String::is_empty")]
+        account: String,
+        amount: i64,
+    }
+    #[derive(Debug, Deserialize)]
+    #[expect(dead_code, reason = "it is never read")]
+    struct Unsigned {
+        account: String,
+        total: u64,
+    }
+    within("the calls end", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let savings = Served::new(Savings { book: Total(0) }.service());
+        let server = builder(scratch.path(), "127.0.0.1:0").service("savings", savings).start();
+        let server = server.expect("started");
+        // Each handle is new, so its call comes before the first welcome.
+        let new = |name| Client::new(server.address().to_string()).expect("a URL").service(name).binary();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let shifted = Shifted { account: String::new(), amount: 1 };
+        for (error, cause) in [
+            (new("counter").call::<i64>(&10_u64).err(), "`input` must be i64, and is u64"),
+            (new("counter").session().call::<u64>(&5).err(), "`reply` is i64, and would be read as u64"),
+            (runtime.block_on(new("counter").call_async::<i64>(&2_u8)).err(), "and is u8"),
+            (new("savings").call::<Statement>(&shifted).err(), "`input.amount` has the position of"),
+            (new("savings").call::<Unsigned>(&Deposit::default()).err(), "`reply.total` is i64"),
+        ] {
+            let error = error.expect(cause);
+            assert!(matches!(error, Error::Data { .. }) && error.text().contains(cause), "{error}");
+        }
+        assert_eq!(runtime.block_on(new("counter").call_async::<i32>(&5)).expect("it fits").reply, 5);
+        let missing = new("countre").send::<i64>(&5).expect("only the outcome fails").wait();
+        assert_eq!(missing.expect_err("no such service").code(), Some(Code::PipelineNotFound));
+    });
+}
+
+#[test]
+fn binary_calls_follow_the_types_of_each_welcome() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Old {
+        Add(u32),
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum New {
+        Add(u64),
+        Clear,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Other {
+        Add(i64),
+    }
+    let (old, new) = (Shape::read_by::<Old>(Format::Binary), Shape::read_by::<New>(Format::Binary));
+    let other = Shape::read_by::<Other>(Format::Binary);
+    // Each server replies to one call with its input, or else ends once the call has arrived.
+    let servers = [
+        ([&old, &old], true),
+        ([&new, &new], true),
+        ([&new, &new], true),
+        ([&new, &new], false),
+        ([&new, &other], true),
+        ([&new, &new], false),
+        ([&other, &new], true),
+    ];
+    let servers = servers.map(|(types, replies)| (serde_json::to_vec(&types).expect("JSON"), replies));
+    let address = listen(move |stream, number| {
+        let (types, replies) = &servers[number];
+        let (mut socket, mut message) = (tungstenite::accept(stream).expect("a WebSocket"), Vec::new());
+        Frame::Welcome { version: VERSION, credit: 9, max_message_bytes: 0, sequence: 0, types }
+            .encode(&mut message);
+        socket.read().and_then(|_| socket.send(message.into())).expect("a hello");
+        let mut reply = Vec::new();
+        while reply.is_empty() {
+            let Ok(message) = socket.read().map(|it| it.into_data()) else { return };
+            if let Some(Ok(Frame::BinaryCall { number, input })) = Frames::new(&message).last() {
+                Frame::Reply(Outcome::reply(number, 0, input)).encode(&mut reply);
+            }
+        }
+        if *replies {
+            socket.send(reply.into()).expect("sent");
+        }
+    });
+    within("the calls end", move || {
+        let echo = counter(address).binary();
+        let await_end = || until("the link ends", || echo.connection_state().phase == ConnectionPhase::Idle);
+        assert_eq!(echo.call::<New>(&New::Add(1)).expect("an older build").reply, New::Add(1));
+        await_end();
+        assert_eq!(echo.call::<New>(&New::Clear).expect("the next build knows it").reply, New::Clear);
+        await_end();
+        assert_eq!(echo.call::<Old>(&Old::Add(2)).expect("an older client").reply, Old::Add(2));
+        await_end();
+        let unread = echo.call::<New>(&New::Add(3)).expect_err("the reply has changed").to_string();
+        assert!(unread.contains("the call was applied") && unread.contains("`reply.Add` is i64"), "{unread}");
+        await_end();
+        let withheld = echo.call::<New>(&New::Add(4)).expect_err("the input has changed");
+        assert_eq!(withheld.code(), Some(Code::OutcomeUnknown), "{withheld}");
+        assert_eq!(echo.call::<New>(&Other::Add(0)).expect("the new type").reply, New::Add(0));
+    });
+}
+
+#[test]
+fn json_that_would_change_a_value_is_refused_on_every_way() {
+    // No server listens, so only a refusal before the request can be `Error::Data`.
+    let client = Client::builder(format!("127.0.0.1:{}", free_port())).retry_for(Duration::ZERO);
+    let client = client.build().expect("a URL");
+    let (service, pipeline, value) = (client.service("a"), client.pipeline("a"), [Some(f64::NAN)]);
+    for error in [
+        service.send::<i64>(&value).err(),
+        service.request().id("a").call::<i64>(&value).err(),
+        service.query::<i64>(&value).err(),
+        service.binary().send_query::<i64>(&value).err(),
+        pipeline.publish(&value).err(),
+        pipeline.publish_all([value]).err(),
+        pipeline.resend_with(0, &value).err(),
+        client.publish_to_several(&[("a", vec![value])].into(), None).err(),
+    ] {
+        assert!(
+            matches!(&error, Some(Error::Data { reason, .. }) if reason.contains("[0]` is NaN")),
+            "{error:?}"
+        );
+    }
 }
 
 #[test]
@@ -407,8 +531,7 @@ fn calls_whose_replies_were_lost_get_them_from_a_restarted_server_at_another_add
             thread::spawn(move || std::io::copy(&mut from, &mut to));
             let (mut bytes, mut has_welcome) = ([0; 4096], false);
             while let Ok(length @ 1..) = server.read(&mut bytes) {
-                if !std::mem::replace(&mut has_welcome, true) || bytes[..length].contains(&129) && length < 30
-                {
+                if !std::mem::replace(&mut has_welcome, true) || bytes[..length].get(6) == Some(&129) {
                     client.write_all(&bytes[..length]).expect("sent");
                 }
             }
@@ -505,7 +628,8 @@ fn a_client_that_the_service_has_forgotten_fails_its_sent_calls_and_goes_on() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());
     let (address, problem) = (server.address(), br#"{"status": 504, "code": "outcome_unknown"}"#);
-    let welcome = Frame::Welcome { version: VERSION, credit: 1, max_message_bytes: 0, sequence: 0 };
+    let welcome =
+        Frame::Welcome { version: VERSION, credit: 1, max_message_bytes: 0, sequence: 0, types: b"" };
     let counter = counter(listen(move |stream, number| {
         let Some(frame) = [welcome, Frame::Error { problem }].into_iter().nth(number) else {
             return pass(stream, address, [u64::MAX; 2]);
@@ -523,7 +647,7 @@ fn a_client_that_the_service_has_forgotten_fails_its_sent_calls_and_goes_on() {
 fn a_call_that_was_sent_and_never_answered_is_reported_as_in_doubt() {
     let welcome = |stream| {
         let (mut socket, mut message) = (tungstenite::accept(stream).expect("a WebSocket"), Vec::new());
-        Frame::Welcome { version: VERSION, credit: 1, max_message_bytes: 0, sequence: 0 }
+        Frame::Welcome { version: VERSION, credit: 1, max_message_bytes: 0, sequence: 0, types: b"" }
             .encode(&mut message);
         Frame::Unknown { kind: 200, fields: b"later" }.encode(&mut message);
         socket.read().and_then(|_| socket.send(message.into())).and_then(|()| socket.read()).expect("a call");

@@ -93,6 +93,8 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     ) -> Result<Responding, RequestError>;
     /// Opens a client's connection, once the calls of its earlier connection are processed or lost.
     fn connect(&self, hello: Hello) -> Connecting<'_>;
+    /// Returns the `types` of a welcome.
+    fn call_types(&self) -> &[u8];
     /// Stops the grace periods of the sessions, because their clients can't connect any more.
     fn hold_sessions(&self);
     /// Returns the schemas of the types that clients see.

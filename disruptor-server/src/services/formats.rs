@@ -1,6 +1,7 @@
 //! Converts between what clients send and receive, and a service's own types.
 
 use std::any::{Any, TypeId};
+use std::sync::OnceLock;
 
 use disruptor_service::{BoxError, Declaration};
 use serde::Serialize;
@@ -21,6 +22,8 @@ pub(super) struct Formats<D: Declaration> {
     /// The conversions for binary calls, which use postcard. `None` if the user supplies custom conversions,
     /// because the service's types may then lack serde's traits.
     pub(super) binary: Option<BinaryFormat<D>>,
+    /// The `types` of each welcome. They are kept, because finding a shape takes many attempts.
+    pub(super) call_types: OnceLock<Vec<u8>>,
 }
 
 /// What a request's body is to the service.
@@ -88,6 +91,7 @@ impl<D: Declaration> Formats<D> {
             syntax: input_syntax::<D::Input>(),
             write_json: Box::new(write_reply_as_json::<D::Reply>),
             binary: Some(BinaryFormat::new()),
+            call_types: OnceLock::new(),
         }
     }
 
@@ -97,7 +101,13 @@ impl<D: Declaration> Formats<D> {
         show: impl Fn(D::Reply) -> R + Send + Sync + 'static,
     ) -> Self {
         let write_json = Box::new(move |reply, into: &mut Vec<u8>| serde_json::to_writer(into, &show(reply)));
-        Self { parse: Box::new(parse), syntax: Syntax::Custom, write_json, binary: None }
+        Self {
+            parse: Box::new(parse),
+            syntax: Syntax::Custom,
+            write_json,
+            binary: None,
+            call_types: OnceLock::new(),
+        }
     }
 
     pub(super) fn parse(&self, body: &[u8]) -> Result<D::Input, String> {

@@ -455,6 +455,13 @@ impl<D: Declaration> Backend for Served<D> {
         self.queries.iter().filter_map(|added| added.name.clone()).collect()
     }
 
+    fn call_types(&self) -> &[u8] {
+        self.formats.call_types.get_or_init(|| {
+            let shapes = self.service.contract().call_types().map(|stored| stored.on_wire());
+            serde_json::to_vec(&shapes).expect("shapes are plain data")
+        })
+    }
+
     fn hold_sessions(&self) {
         self.service.hold_sessions();
     }

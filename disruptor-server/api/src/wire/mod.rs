@@ -135,6 +135,8 @@ pub enum Frame<'a> {
         max_message_bytes: u32,
         /// A sequence for the `since` of a later hello.
         sequence: i64,
+        /// JSON with the shapes of a [binary call](Self::BinaryCall)'s input and reply, or empty.
+        types: &'a [u8],
     },
     /// The final outcome of a call.
     Reply(Outcome<'a>),
@@ -279,9 +281,12 @@ impl<'a> Frame<'a> {
                 put!(into: name_bytes.to_le_bytes(), name.as_bytes(), body);
             }
             Self::Ack { below } => put!(into: [ACK], below.to_le_bytes()),
-            Self::Welcome { version, credit, max_message_bytes, sequence } => {
+            Self::Welcome { version, credit, max_message_bytes, sequence, types } => {
                 put!(into: [WELCOME], version.to_le_bytes(), credit.to_le_bytes());
                 put!(into: max_message_bytes.to_le_bytes(), sequence.to_le_bytes());
+                if !types.is_empty() {
+                    put!(into: (types.len() as u32).to_le_bytes(), types);
+                }
             }
             Self::Reply(outcome) | Self::Answer(outcome) => {
                 let Outcome { number, status, sequence, payload } = outcome;
@@ -352,6 +357,10 @@ impl<'a> Frame<'a> {
                 credit: take!(u32, "credit"),
                 max_message_bytes: take!(u32, "max message"),
                 sequence: take!(i64, "sequence"),
+                types: {
+                    let bytes = if rest.is_empty() { 0 } else { take!(u32, "types length") };
+                    rest.get(..bytes as usize).ok_or(Fault::Short { kind, field: "types" })?
+                },
             },
             REPLY | ANSWER => {
                 let (number, status) = (take!(u64, "number"), take!(u16, "status"));

@@ -16,7 +16,13 @@ fn every_kind<'a>(number: u64, sequence: i64, name: &'a str, bytes: &'a [u8]) ->
         Frame::Call { number, input: bytes },
         Frame::Query { number, after: sequence, timeout_millis: number as u32, name, body: bytes },
         Frame::Ack { below: number },
-        Frame::Welcome { version: VERSION, credit: number as u32, max_message_bytes: 7, sequence },
+        Frame::Welcome {
+            version: VERSION,
+            credit: number as u32,
+            max_message_bytes: 7,
+            sequence,
+            types: bytes,
+        },
         Frame::Reply(Outcome::reply(number, sequence, bytes)),
         Frame::Answer(Outcome::problem(number, 404, bytes)),
         Frame::Error { problem: bytes },
@@ -68,7 +74,7 @@ fn the_bytes_are_those_of_the_reference() {
         last_reply: Some(LastReply { number: 4, sequence: 5 }),
     };
     let query = Frame::Query { number: 1, after: -1, timeout_millis: 2, name: "n", body: b"5" };
-    let welcome = Frame::Welcome { version: 1, credit: 2, max_message_bytes: 3, sequence: 4 };
+    let welcome = Frame::Welcome { version: 1, credit: 2, max_message_bytes: 3, sequence: 4, types: b"[]" };
     let expected: [(_, &[u8]); 6] = [
         (
             hello,
@@ -78,7 +84,7 @@ fn the_bytes_are_those_of_the_reference() {
         (Frame::Call { number: 1, input: b"5" }, b"\x0a\0\0\0\x02\x01\0\0\0\0\0\0\x005"),
         (query, b"\x19\0\0\0\x03\x01\0\0\0\0\0\0\0\xff\xff\xff\xff\xff\xff\xff\xff\x02\0\0\0\x01\0n5"),
         (Frame::Ack { below: 1 }, b"\x09\0\0\0\x04\x01\0\0\0\0\0\0\0"),
-        (welcome, b"\x13\0\0\0\x81\x01\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0"),
+        (welcome, b"\x19\0\0\0\x81\x01\0\x02\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0\x02\0\0\0[]"),
         (
             Frame::Reply(Outcome::reply(1, 2, b"5")),
             b"\x14\0\0\0\x82\x01\0\0\0\0\0\0\0\xc8\0\x02\0\0\0\0\0\0\x005",

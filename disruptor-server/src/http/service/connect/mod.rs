@@ -266,6 +266,7 @@ fn write_welcome(peer: &Peer, socket: &mut Socket, calls: &CallsOrForbidden) -> 
         credit: credit as u32,
         max_message_bytes: u32::try_from(peer.max_message_bytes()).unwrap_or(u32::MAX),
         sequence,
+        types: peer.service.backend.call_types(),
     };
     welcome.encode(socket.outgoing());
     credit
