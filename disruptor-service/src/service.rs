@@ -445,8 +445,8 @@ impl<D: Declaration> Service<D> {
         let has =
             build.map_or("hasn't told its build".to_owned(), |it| format!("has version {}", it.version));
         let reason = format!(
-            "cannot upgrade to version {version}: the server `{voter}` {has}; start it with the new build, or \
-             remove it from the cluster"
+            "cannot upgrade to version {version}: the server `{voter}` {has}; start it with the new build, \
+             or remove it from the cluster"
         );
         Err(Error::Rejected { reason })
     }
@@ -665,8 +665,8 @@ impl<D: Declaration> Service<D> {
         }
     }
 
-    /// Returns this standby's build, if it runs on the stored data and the leader hasn't recorded it. Pass it to
-    /// the leader's [`note_build`](Self::note_build).
+    /// Returns this standby's build, if it runs on the stored data and the leader hasn't recorded it. Pass it
+    /// to the leader's [`note_build`](Self::note_build).
     #[doc(hidden)]
     #[must_use]
     pub fn unrecorded_build(&self, own_name: &str) -> Option<Vec<u8>> {

@@ -111,8 +111,8 @@ impl Comparison {
                 && ranges.is_some_and(|(old, new)| new.contains(old.start()) && new.contains(old.end()))
     }
 
-    /// Compares the fields or variants of postcard. A renamed one is compared with whatever has its position, so
-    /// that confirming the new name hides no other change.
+    /// Compares the fields or variants of postcard. A renamed one is compared with whatever has its position,
+    /// so that confirming the new name hides no other change.
     fn compare_positions(&mut self, old: &[Member], new: &[Member], path: &str) {
         for (position, old) in old.iter().enumerate() {
             let path = format!("{path}.{}", old.name());

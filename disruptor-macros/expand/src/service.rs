@@ -34,7 +34,8 @@ fn take_fields(body: &mut Body, plan: &ExpansionPlan) {
     }
 }
 
-/// Generates the struct of a service, and the aliases for the types of its builder and of the running service.
+/// Generates the struct of a service, and the aliases for the types of its builder and of the running
+/// service.
 ///
 /// If the service can't be generated, the alias is defined as `[(); compile_error!(…)]`. rustc then reports
 /// no follow-on errors in code that uses the alias. The rest of the expansion repeats the same error, but

@@ -122,7 +122,7 @@ impl Failure {
     pub fn hint(&self) -> &'static str {
         match self.kind {
             FailureKind::Input if self.is_answered => {
-                "deploy a build that handles this call, such as the one that led last, which may have answered it"
+                "deploy a build that handles this call, which another build may have answered"
             }
             FailureKind::Input | FailureKind::Timer(_) => "deploy a fix, or skip that sequence",
             FailureKind::Effect => "fix the cause and restart the service, or skip that sequence",

@@ -314,7 +314,8 @@ impl<D: Declaration> Connection<D> {
         }
     }
 
-    /// Lets the service's thread call `send` after a batch, instead of waking the task that polls the replies.
+    /// Lets the service's thread call `send` after a batch, instead of waking the task that polls the
+    /// replies.
     pub fn let_service_send(&self, send: SendReplies) {
         assert!(self.registration.mailbox.send.set(send).is_ok(), "a connection has one socket");
     }

@@ -117,7 +117,8 @@ fn answered_in(log: &Stream) -> Option<Answered> {
 }
 
 /// Whether another server may have answered a call at which this program fails, although the log has no hash
-/// of it. The same program would have failed too, and a leader that knew of this one has logged its hashes first.
+/// of it. The same program would have failed too, and a leader that knew of this one has logged its hashes
+/// first.
 fn may_be_answered_elsewhere(log: &Stream, program: u32) -> Result<bool, Failure> {
     let builds = Builds::load(log)?;
     if !log.has_quorum() || builds.leader.is_none() || builds.programs().any(|known| known == program) {
@@ -150,8 +151,8 @@ pub(super) fn check_answers_are_known(
     })?;
     match last_call {
         Some(sequence) if !is_hashed(log, sequence)? => {
-            let reason = "the machine has stopped before the results of the last calls were recorded, so this \
-                          build's results may differ from the answers of the previous one";
+            let reason = "the machine has stopped before the results of the last calls were recorded, so \
+                          this build's results may differ from the answers of the previous one";
             Err(Failure::new(FailureKind::Diverged, reason).at(sequence))
         }
         _ => Ok(()),

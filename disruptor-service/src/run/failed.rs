@@ -106,11 +106,17 @@ pub(super) fn wait<D: Declaration>(
     let may_retry = may_pass_by_itself(shared, &failure);
     // To refuse the failed call is to skip it without asking the operator.
     let refusal = judge_refusal(shared, streams, &failure);
-    note_earlier_answer(shared, streams, refusal, &mut failure);
+    note_other_leader(refusal, &mut failure);
+    let mut checked_end = None;
     let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
     let call_to_refuse = refusal.call();
     loop {
+        // Another build may lead, and answer the call later.
+        let end = Some(streams.log.committed());
+        if !failure.is_answered && std::mem::replace(&mut checked_end, end) != end {
+            failure.is_answered = may_be_answered(shared, streams, &failure);
+        }
         // The operator may allow a skip and then ask for a restart. `decide_or_report` records the skip. So
         // read the restart command first, or the restart could happen without the skip.
         let must_restart = lock(&shared.commands).restart;
@@ -211,25 +217,20 @@ fn judge_refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure:
     }
 }
 
-/// Adds to `failure` whether its call was answered before, or may have been.
-fn note_earlier_answer<D: Declaration>(
-    shared: &Shared<D>,
-    streams: &Streams,
-    refusal: Refusal,
-    failure: &mut Failure,
-) {
+/// Adds to `failure` why its call isn't refused.
+fn note_other_leader(refusal: Refusal, failure: &mut Failure) {
     // If another leader may have answered the call, only the operator can skip it. Say what to check first.
     if refusal == Refusal::MaybeAnsweredElsewhere {
         failure.reason += "; the call arrived before this server last became the leader, and may \
                            have been answered, so first check that all servers have the same build and \
                            the same `max_event`";
     }
-    if failure.kind == FailureKind::Input
-        && let Some(sequence) = failure.sequence
-    {
-        // An answered input can't be skipped, because its caller may rely on the reply.
-        failure.is_answered = matches!(checks::skip_obstacle(shared, streams, sequence), Ok(Some(_)));
-    }
+}
+
+/// An answered input can't be skipped, because its caller may rely on the reply.
+fn may_be_answered<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> bool {
+    let input = failure.sequence.filter(|_| failure.kind == FailureKind::Input);
+    input.is_some_and(|sequence| matches!(checks::skip_obstacle(shared, streams, sequence), Ok(Some(_))))
 }
 
 fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {

@@ -82,8 +82,8 @@ impl<D: Declaration> Builder<D> {
 
     /// Allows a change of a type that the contract would refuse. `path` is the path in the error message.
     ///
-    /// Use this if the build can read the old data after all, as when a binary field is renamed, or if no such
-    /// data is stored. Later builds don't need this setting.
+    /// Use this if the build can read the old data after all, as when a binary field is renamed, or if no
+    /// such data is stored. Later builds don't need this setting.
     pub fn accept_type_change(mut self, path: impl Into<String>) -> Self {
         self.config.contract.accepted_paths.push(path.into());
         self

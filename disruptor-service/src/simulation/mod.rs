@@ -171,8 +171,8 @@ impl<D: Declaration> Simulation<D> {
     }
 
     /// Rehearses a rolling upgrade. The leader and the standby begin with the build `old`, and get this
-    /// simulation's build one after the other, between crashes and failovers. Until both have it, calls that the
-    /// old build can't read are refused, as in a cluster. Both builds must give the same results.
+    /// simulation's build one after the other, between crashes and failovers. Until both have it, calls that
+    /// the old build can't read are refused, as in a cluster. Both builds must give the same results.
     pub fn upgrade_from<Old: Declaration>(mut self, old: impl Fn() -> Builder<Old> + 'static) -> Self {
         self.checks.old = Some(OldBuild::new(&(self.checks.service)(), old));
         self

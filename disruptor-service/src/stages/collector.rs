@@ -45,7 +45,8 @@ use crate::stored::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
 use crate::stored::outputs::{Output, OutputWriter, Recipient};
 use crate::stored::replies::Replies;
 
-/// How often a collector that waits for a commit checks whether its run is ending, and how long it then waits.
+/// How often a collector that waits for a commit checks whether its run is ending, and how long it then
+/// waits.
 const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const LAST_COMMIT_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -540,8 +541,8 @@ impl<D: Declaration> Collector<D> {
         Ok(())
     }
 
-    /// Records the results that the leader is about to reveal, so that no other build can replace them or skip
-    /// their calls. `is_final` says that this run will answer no further call.
+    /// Records the results that the leader is about to reveal, so that no other build can replace them or
+    /// skip their calls. `is_final` says that this run will answer no further call.
     #[inline]
     fn record_answers(&mut self, is_final: bool) -> Result<(), Failure> {
         if !self.ports.is_live.get() {

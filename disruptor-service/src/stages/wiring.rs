@@ -150,7 +150,8 @@ impl<D: Declaration> Wiring<D> {
         Ok(stateful)
     }
 
-    /// Fails if an earlier run has changed the initial state, to which a replay would then add its calls again.
+    /// Fails if an earlier run has changed the initial state, to which a replay would then add its calls
+    /// again.
     fn check_still_initial(
         &self,
         stage: usize,

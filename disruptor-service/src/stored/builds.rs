@@ -1,5 +1,5 @@
-//! The builds that a service's voters run. The leader keeps them in a note of the log, so that the next leader
-//! also knows those of absent voters.
+//! The builds that a service's voters run. The leader keeps them in a note of the log, so that the next
+//! leader also knows those of absent voters.
 
 use std::any::type_name;
 use std::collections::BTreeMap;

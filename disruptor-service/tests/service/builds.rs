@@ -13,19 +13,19 @@ use serde::{Deserialize, Serialize};
 /// Declares a build of a till. `$add` returns what a command adds to the state's `total`.
 macro_rules! build {
     ($name:ident, $stored:ident $command:tt, $saved:ident $state:tt, $add:expr) => {
-        mod $name {
+        pub(crate) mod $name {
             use super::*;
 
             #[derive(Serialize, Deserialize)]
-            pub(super) enum Command $command
+            pub(crate) enum Command $command
             $stored!(Command);
 
             #[derive(Clone, Default, Serialize, Deserialize)]
-            pub(super) struct Cash $state
+            pub(crate) struct Cash $state
             $saved!(Cash);
 
             disruptor! {
-                pub(super) struct Till;
+                pub(crate) struct Till;
                 input: command: Command;
                 reply: total: u64;
                 book(&command) -> total { state: Cash } = |cash, command| {
@@ -37,7 +37,7 @@ macro_rules! build {
                 < journal -> book >
             }
 
-            pub(super) fn till() -> TillBuilder {
+            pub(crate) fn till() -> TillBuilder {
                 Till { book: Cash::default() }.service()
             }
         }

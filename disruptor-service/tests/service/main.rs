@@ -24,3 +24,4 @@ mod simulation;
 mod standby;
 mod timers;
 mod upgrades;
+mod voters;

@@ -1,7 +1,7 @@
 //! Finds a type's shape, by asking what it wants at each place.
 //!
-//! Some questions need a valid value of an earlier part, so each shape comes with an example, if one is found.
-//! Others need the examples of later parts, so the type is explored again until nothing changes.
+//! Some questions need a valid value of an earlier part, so each shape comes with an example, if one is
+//! found. Others need the examples of later parts, so the type is explored again until nothing changes.
 
 mod enums;
 mod place;

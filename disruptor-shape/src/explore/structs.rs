@@ -134,7 +134,8 @@ fn finish(place: &Place<'_>, mut fields: Vec<Field>, is_partial: bool) -> Found 
     (Shape::Struct { fields, denies_unknown, is_partial }, example)
 }
 
-/// Returns the JSON of a missing field. `written` is what the struct writes if it has only the `required` ones.
+/// Returns the JSON of a missing field. `written` is what the struct writes if it has only the `required`
+/// ones.
 fn default(
     place: &Place<'_>,
     field: &Field,

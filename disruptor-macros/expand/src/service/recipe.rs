@@ -108,7 +108,8 @@ pub(super) fn items(
                 __service::Ok(())
             }))
         };
-        __service::Builder::new(__service::Recipe::new(__launch, __inline, __places), <#marker>::disruptor_codecs())
+        let __recipe = __service::Recipe::new(__launch, __inline, __places);
+        __service::Builder::new(__recipe, <#marker>::disruptor_codecs())
     };
     let (mut traits, mut parameters, mut bounds) = (vec![], vec![], vec![]);
     for field in fields {

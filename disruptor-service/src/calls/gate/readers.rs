@@ -42,7 +42,8 @@ impl Readers {
         self.admit(input).map_err(|reason| CallError::Invalid { reason })
     }
 
-    /// Returns the bytes to log. They lack the fields that a voter doesn't know, if those have their defaults.
+    /// Returns the bytes to log. They lack the fields that a voter doesn't know, if those have their
+    /// defaults.
     pub(crate) fn admit<'a>(&self, input: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
         let mut input = Cow::Borrowed(input);
         for (voter, theirs) in &self.others {

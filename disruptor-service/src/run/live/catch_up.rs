@@ -206,8 +206,9 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Stores the manifest, the list of effects and the builds as notes of the log, and waits until the standbys
-    /// have them. Otherwise a call could depend on a note that a failover loses. `end` is the end of the log.
+    /// Stores the manifest, the list of effects and the builds as notes of the log, and waits until the
+    /// standbys have them. Otherwise a call could depend on a note that a failover loses. `end` is the end of
+    /// the log.
     fn record_manifest(&mut self, end: Sequence) -> Result<(), RunError> {
         let mut watch = lock(&self.handle.watch);
         self.check_plan(&watch, end)?;

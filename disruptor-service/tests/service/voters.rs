@@ -1,0 +1,142 @@
+//! A leader whose voters run other builds. The test stands in for the server and the replication.
+
+use std::path::Path;
+use std::time::Duration;
+
+use disruptor_engine::Consumer;
+use disruptor_service::{Builder, CallError, Declaration, Pending, Service, Start, Stream, is_internal};
+use testkit::{LONG, until};
+
+use crate::bank::options;
+use crate::builds::{broken, first, richer};
+
+/// Returns what a voter with this build tells its leader.
+fn told<D: Declaration>(build: Builder<D>) -> Vec<u8> {
+    let scratch = tempfile::tempdir().expect("a directory");
+    build.start(&scratch).expect("started").unrecorded_build("n2").expect("it has no voters")
+}
+
+struct Leader<D: Declaration> {
+    service: Service<D>,
+    replication: Consumer,
+    /// The inputs that were committed.
+    calls: Vec<String>,
+    /// Closing the log waits for its replication, so this must be dropped last.
+    log: Stream,
+}
+
+impl<D: Declaration> Leader<D> {
+    fn start(directory: &Path, build: Builder<D>) -> Self {
+        let log = options().commit_after("standby").open(directory.join("log")).expect("opened");
+        let replication = log.named("standby", Start::First).expect("a consumer");
+        let service = build.timeout(LONG).detached();
+        service.set_voters("n1", vec!["n1".into(), "n2".into()]);
+        service.lead();
+        let outputs = options().open(directory.join("outputs")).expect("opened");
+        service.attach(log.clone(), outputs).expect("attached");
+        Self { service, replication, calls: Vec::new(), log: log }
+    }
+
+    /// Commits one entry at a time, until `is_done`.
+    fn commit_until(&mut self, is_done: impl Fn(&Self) -> bool) {
+        until("enough is committed", || {
+            if is_done(self) {
+                return true;
+            }
+            if let Some(entry) = self.replication.next_within(Duration::from_millis(5)).expect("readable") {
+                self.calls
+                    .extend((!is_internal(&entry)).then(|| String::from_utf8_lossy(entry.payload()).into()));
+                self.replication.done().expect("confirmed");
+            }
+            false
+        });
+    }
+
+    fn learn(&mut self, build: &[u8]) {
+        self.commit_until(|it| it.service.wait_until_recovered(Duration::ZERO).is_ok());
+        let before = self.service.status().voters["n2"];
+        self.commit_until(|it| {
+            it.service.note_build("n2", build);
+            it.service.status().voters["n2"] != before
+        });
+    }
+
+    fn answer(&mut self, pending: Result<Pending<D::Reply>, CallError>) -> Result<D::Reply, String> {
+        let pending = pending.map_err(|error| error.to_string())?;
+        self.commit_until(|_| pending.is_ready());
+        Ok(pending.wait().expect("a reply").value)
+    }
+
+    fn call(&mut self, input: &D::Input) -> Result<D::Reply, String> {
+        self.answer(self.service.send(input))
+    }
+
+    fn crash(mut self) {
+        self.service.detach();
+        self.commit_until(|it| it.log.committed() == it.log.next_sequence());
+    }
+}
+
+#[test]
+fn a_leaderlogs_only_what_an_absent_voter_reads() {
+    use richer::Command::{Count, Pay};
+
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut leader = Leader::start(scratch.path(), first::till());
+    leader.learn(&told(first::till()));
+    assert_eq!(leader.call(&first::Command::Pay { cents: 1 }), Ok(1));
+    leader.crash();
+
+    let mut leader = Leader::start(scratch.path(), richer::till().version(2));
+    leader.commit_until(|it| it.service.wait_until_recovered(Duration::ZERO).is_ok());
+    assert!(
+        leader
+            .call(&Count)
+            .expect_err("refused")
+            .contains("`n2` runs another build, for which `input.Count`")
+    );
+    assert!(
+        leader.call(&Pay { cents: 2, tip: 1 }).expect_err("refused").contains("`input.Pay.tip` is unknown")
+    );
+    assert!(leader.service.send_batch(&[Pay { cents: 2, tip: 0 }, Count]).is_err());
+    assert_eq!(leader.call(&Pay { cents: 2, tip: 0 }), Ok(3));
+    assert_eq!(leader.calls, [r#"{"Pay":{"cents":2}}"#]);
+    assert!(leader.service.upgrade(2).expect_err("refused").to_string().contains("`n2` has version 1"));
+
+    leader.learn(&told(richer::till().version(2)));
+    assert_eq!(leader.call(&Pay { cents: 2, tip: 1 }), Ok(6));
+    assert_eq!(leader.call(&Count), Ok(7));
+    leader.crash();
+}
+
+#[test]
+fn while_builds_differ_a_reply_waits_for_the_commit_of_its_hash() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut leader = Leader::start(scratch.path(), first::till());
+    leader.learn(&told(broken::till()));
+    let pending = leader.service.send(&first::Command::Pay { cents: 1 }).expect("sent");
+    leader.commit_until(|it| it.calls.len() == 1);
+    let after_call = leader.log.committed();
+    until("the hash is logged", || leader.log.next_sequence() > after_call);
+    assert!(!pending.is_ready());
+    assert_eq!(leader.answer(Ok(pending)), Ok(1));
+    leader.crash();
+}
+
+#[test]
+fn a_build_that_the_last_leader_did_not_know_skips_nothing() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut leader = Leader::start(scratch.path(), first::till());
+    leader.learn(&told(first::till()));
+    let pending = leader.service.send(&first::Command::Pay { cents: 1 }).expect("sent");
+    leader.commit_until(|_| pending.is_ready());
+    let sequence = pending.wait().expect("a reply").sequence;
+    leader.crash();
+    // Another server has only the log.
+    std::fs::remove_file(scratch.path().join("log/answered")).expect("removed");
+
+    let next = Leader::start(scratch.path(), broken::till());
+    let advice = next.service.wait_until_recovered(LONG).expect_err("it fails").to_string();
+    assert!(advice.ends_with("which another build may have answered"), "{advice}");
+    assert!(next.service.skip(sequence).expect_err("refused").to_string().contains("can't be skipped"));
+}
