@@ -116,10 +116,69 @@ test("large integers are exact", async () => {
   await board.close();
 });
 
-test("a number that JSON lacks is refused", async () => {
+test("a value that JSON would change is refused", async () => {
+  class Secret {
+    #cents = 5;
+    isFree = () => !this.#cents;
+  }
+  class Price {
+    currency = "EUR";
+    #cents = 5;
+    get cents() {
+      return this.#cents;
+    }
+  }
+  const cycle = { next: {} };
+  cycle.next = cycle;
+  /** @type {[unknown, RegExp][]} */
+  const cases = [
+    [tell("", NaN), /^`value.tell.count` is NaN/],
+    [[1, -Infinity], /^`value\[1\]` is -Infinity/],
+    [{ a: new Map([["b", 1]]) }, /^`value.a` is an instance of Map.*Object.fromEntries/],
+    [new Set([1]), /of Set.*Array.from/],
+    [new Float64Array(1), /of Float64Array/],
+    [[Buffer.from("a")], /of Buffer/],
+    [new ArrayBuffer(1), /of ArrayBuffer/],
+    [[undefined], /^`value\[0\]` is undefined/],
+    [new Array(1), /is undefined/],
+    [{ a: Symbol() }, /is a symbol/],
+    [new Secret(), /^`value.isFree` is a function/],
+    [new Price(), /of Price.*toJSON/],
+    [new (class Empty {})(), /of Empty/],
+    [Object.create({ inherited: 1 }), /would lose/],
+    [new Error("a"), /of Error/],
+    [Promise.resolve(1), /of Promise/],
+    [new Date(NaN), /invalid Date/],
+    [{ toJSON: () => [NaN] }, /is NaN/],
+    ["😀".slice(0, 1), /surrogate/],
+    [{ ["😀".slice(1)]: 1 }, /surrogate/],
+    [cycle, /contains itself/],
+  ];
   const { board } = connect();
-  await assert.rejects(board.call(tell("", NaN)), { name: "TypeError", message: /`count` is NaN/ });
-  await assert.rejects(board.query("me", [Infinity]), TypeError);
+  for (const [value, message] of cases) {
+    await assert.rejects(board.call(value), { name: "TypeError", message });
+    await assert.rejects(board.query("me", value), { name: "TypeError", message });
+  }
+  // The literal is rounded, so it would name another session.
+  await assert.rejects(board.call(tell("", 1, 2 ** 60 + 1)), { code: "invalid_input" });
+  assert.equal((await board.call(tell())).reply.calls, 1);
+  await board.close();
+});
+
+test("instances, dates and any text arrive as they were sent", async () => {
+  class Tell {
+    count = 1;
+    to = undefined;
+    /** @param {unknown} text */
+    constructor(text) {
+      this.text = text;
+    }
+  }
+  const { board, notes } = connect();
+  const texts = ['"\\\n\0é😀', new Date(0)];
+  for (const text of texts) await board.call(Object.assign(Object.create(null), { tell: new Tell(text) }));
+  await until(() => notes.length === 2);
+  assert.deepEqual(notes.map((it) => it.text), [texts[0], "1970-01-01T00:00:00.000Z"]);
   await board.close();
 });
 
@@ -192,7 +251,7 @@ test("a message may take longer than the silence", async () => {
     emit(event, ...values) {
       const bytes = Buffer.from(event === "message" ? values[0] : []);
       // A shorter silence, in the frame after the welcome, makes the test faster.
-      if (bytes[4] === 129) bytes.writeUInt32LE(300, 36);
+      if (bytes[4] === 129) bytes.writeUInt32LE(300, bytes.readUInt32LE(0) + 17);
       if (bytes.includes("slow") || (bytes.length && this.held.length)) return this.held.push(values) > 0;
       return super.emit(event, ...values);
     }

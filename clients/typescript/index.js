@@ -148,14 +148,108 @@ function describe(error) {
 
 // Node.js 20 hides a number's text from a reviver, so large integers pass as marked strings.
 const MARK = `${crypto.getRandomValues(new Uint32Array(4)).join("-")}:`;
-const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g"), LITERAL = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+const LITERAL = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+const UNPLAIN_TEXT = /["\\]|[^ -\ud7ff]/, LONE_SURROGATE = /\p{Surrogate}/u;
+// No server reads JSON that is nested this deeply, and the stack is far from its end.
+const MAX_DEPTH = 500;
 
-/** @param {string} key @param {unknown} value */
-function replaceNumber(key, value) {
-  if (typeof value === "number" && !Number.isFinite(value)) {
-    throw new TypeError(`${key ? `\`${key}\`` : "the value"} is ${value}, which JSON would turn into null`);
+/** @typedef {(string | number)[]} Path The keys that lead to a part of a value. */
+
+/** @param {Path} path @param {string} cause @param {string} help */
+function unsendable(path, cause, help) {
+  const place = path.map((key) => (typeof key === "number" ? `[${key}]` : `.${key}`)).join("");
+  return new TypeError(`\`value${place}\` ${cause}; ${help}`);
+}
+
+/** @param {string} text @param {Path} path */
+function writeText(text, path) {
+  if (!UNPLAIN_TEXT.test(text)) return `"${text}"`;
+  if (!LONE_SURROGATE.test(text)) return JSON.stringify(text);
+  throw unsendable(path, "has half of a surrogate pair, which UTF-8 lacks", "cut text between characters");
+}
+
+/** @param {number} number @param {Path} path */
+function writeNumber(number, path) {
+  if (Math.abs(number) <= Number.MAX_SAFE_INTEGER) return `${number}`;
+  // It may be a rounded integer. In this form a float takes it as it is, and an integer refuses it.
+  if (Number.isFinite(number)) return number.toExponential();
+  throw unsendable(path, `is ${number}, which JSON would turn into null`, "send a finite number, or null");
+}
+
+/** @type {WeakMap<object, boolean>} */
+const onlyMethods = new WeakMap();
+
+/** Whether objects inherit no data from it. @param {object | null} prototype @returns {boolean} */
+function hasOnlyMethods(prototype) {
+  // A frame or a `vm` context has an `Object.prototype` of its own.
+  if (!prototype || Object.hasOwn(prototype, "isPrototypeOf")) return true;
+  let result = onlyMethods.get(prototype);
+  if (result === undefined) {
+    const members = Object.values(Object.getOwnPropertyDescriptors(prototype));
+    result = members.every((it) => typeof it.value === "function");
+    result &&= hasOnlyMethods(Object.getPrototypeOf(prototype));
+    onlyMethods.set(prototype, result);
   }
-  return typeof value === "bigint" ? MARK + value : value;
+  return result;
+}
+
+/** Throws unless its own fields are all the data of an instance. @param {object} value @param {Path} path */
+function checkInstance(value, path) {
+  const tag = Object.prototype.toString.call(value).slice(8, -1), name = value.constructor?.name ?? tag;
+  // Without any field, a class keeps its data in private ones.
+  const hasFields = name === "Object" || Object.keys(value).length > 0;
+  if (tag === "Object" && hasFields && hasOnlyMethods(Object.getPrototypeOf(value))) return;
+  let help = "send a plain object, or give the class a method `toJSON`";
+  if (tag === "Map") help = "send `Object.fromEntries(it)`";
+  else if (Symbol.iterator in value) help = "send `Array.from(it)`";
+  throw unsendable(path, `is an instance of ${name}, whose data JSON would lose`, help);
+}
+
+/** @param {any} value @param {Path} path */
+function writeObject(value, path) {
+  if (path.length > MAX_DEPTH) {
+    throw unsendable(path.slice(0, 8), "contains itself, or is nested too deeply", "refer to parts by ids");
+  }
+  let text = "";
+  if (Array.isArray(value)) {
+    for (let index = 0; index < value.length; index++) {
+      path.push(index);
+      text += (text && ",") + write(value[index], path);
+      path.pop();
+    }
+    return `[${text}]`;
+  }
+  if (Object.getPrototypeOf(value) !== Object.prototype) checkInstance(value, path);
+  for (const key of Object.keys(value)) {
+    const field = value[key];
+    // That is how TypeScript leaves out an optional field.
+    if (field === undefined) continue;
+    path.push(key);
+    text += `${text && ","}${writeText(key, path)}:${write(field, path)}`;
+    path.pop();
+  }
+  return `{${text}}`;
+}
+
+/**
+ * Returns JSON, or throws if that would be another value.
+ * @param {any} value @param {Path} path @returns {string}
+ */
+function write(value, path) {
+  const mayConvert = typeof value === "object" || typeof value === "bigint";
+  // The `toJSON` of a `Buffer` makes an object that only Node.js knows.
+  if (mayConvert && typeof value?.toJSON === "function" && !ArrayBuffer.isView(value)) {
+    if (value instanceof Date && Number.isNaN(value.getTime())) {
+      throw unsendable(path, "is an invalid Date, which JSON would turn into null", "send a valid one");
+    }
+    value = value.toJSON(`${path.at(-1) ?? ""}`);
+  }
+  if (typeof value === "string") return writeText(value, path);
+  if (typeof value === "number") return writeNumber(value, path);
+  if (typeof value === "boolean" || typeof value === "bigint" || value === null) return `${value}`;
+  if (typeof value === "object") return writeObject(value, path);
+  const what = value === undefined ? "undefined" : `a ${typeof value}`;
+  throw unsendable(path, `is ${what}, which JSON lacks`, "remove it, or send null");
 }
 
 /** @type {NonNullable<Options<unknown>["json"]>} */
@@ -166,7 +260,7 @@ const exactJson = {
     return JSON.parse(text.replace(LITERAL, (it) => (isLarge(it) ? `"${MARK}${it}"` : it)), (_, it) =>
       typeof it === "string" && it.startsWith(MARK) ? BigInt(it.slice(MARK.length)) : it);
   },
-  stringify: (value) => JSON.stringify(value, replaceNumber).replace(MARKED, "$1"),
+  stringify: (value) => write(value, []),
 };
 
 // Frames
