@@ -97,6 +97,8 @@ pub struct Details {
     /// of them have it on disk. A replica becomes a voter when it has caught up. This has only
     /// committed voters, and omits a node that is known to have lost its replica.
     pub voters: Vec<String>,
+    /// The voters, and the nodes that will vote once they have caught up, also after the loss of a replica.
+    pub members: Vec<String>,
     /// How many changes of leader this node has seen, including its own takeovers.
     pub failovers: u64,
     /// Whether this replica is healthy, and knows a leader that accepts events.

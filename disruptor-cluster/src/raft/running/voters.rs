@@ -206,6 +206,14 @@ impl Replica {
         names.into_iter().collect()
     }
 
+    /// Returns the names of the voters and the learners, including those whose change isn't committed yet.
+    pub(crate) fn member_names(&self) -> Vec<String> {
+        let own = self.endpoint.member();
+        let all = self.committed_members().all.into_iter().chain(self.members().all);
+        let names = all.map(|(id, member)| if id == self.id { own.name.clone() } else { member.name });
+        BTreeSet::from_iter(names).into_iter().collect()
+    }
+
     /// Whether the server `voter` is known to have replaced its replica `id` with another replica.
     ///
     /// `own` is this server, and `id` is never the id of its current replica. `latest` are the newest

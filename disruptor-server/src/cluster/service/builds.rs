@@ -14,7 +14,8 @@ const TIMEOUT: Duration = Duration::from_millis(250);
 /// Tells the service who its voters are, and the leader which build this standby runs.
 pub(super) fn share(cluster: &Cluster, host: &ServiceHost) {
     let Some(details) = cluster.details(&host.name) else { return };
-    host.backend.set_voters(cluster.node(), details.voters);
+    // A server that is catching up must read the same log before it votes.
+    host.backend.set_voters(cluster.node(), details.members);
     if let Some(leader) = cluster.other_leader(&host.name)
         && let Some(build) = host.backend.unrecorded_build(cluster.node())
     {

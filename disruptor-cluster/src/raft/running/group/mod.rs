@@ -227,8 +227,10 @@ impl Group {
         if run.replica.leading().is_some() && self.status_publisher.details.borrow().voters != voters {
             self.log_queue.push(format!("the voters are {}", voters.join(", ")));
         }
+        let members = run.replica.member_names();
         self.status_publisher.details.send_modify(|details| {
             details.voters = voters;
+            details.members = members;
             details.warning = warning;
             // `Replication::ask_to_resolve` sets `is_resolving` at once, but its command waits in `commands`
             // before it reaches `wishes.resolve`. So clear the flag only if both are empty.
