@@ -57,24 +57,43 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) async fn finish_deploying(&self) {
-        while let Some(server) = self.old_member().filter(|_| self.new_build().is_some()) {
+    pub(super) async fn finish_deploying(&'static self) {
+        if self.new_build().is_none() {
+            return;
+        }
+        if self.has_spare_voter() || self.unsettled.get().members {
+            self.settle().await;
+        }
+        while let Some(server) = self.old_member() {
             self.tell("  the next server gets the new build");
             self.deploy(server, false).await.expect("it has the old build");
         }
     }
 
-    /// An old build needn't open a new one's directory or backup. And a server that is no voter for a while
-    /// can't hold up the new calls.
+    /// Whether a server that is absent for some seconds loses its vote.
+    fn has_spare_voter(&self) -> bool {
+        let count = self.members().len();
+        count > 3 && count.is_multiple_of(2)
+    }
+
+    /// An old build needn't open a new one's directory or backup. And a server that the cluster has dropped
+    /// holds up no new call, although it may return.
     pub(super) fn check_builds_allow(&self, action: &Action) -> Result<(), Skipped> {
+        if matches!(action, Action::Deploy { .. }) && self.has_spare_voter() {
+            return Err("an absent server would lose its vote");
+        }
         let needs_one_build = matches!(
             action,
             Action::Copy { .. }
                 | Action::Restore { .. }
                 | Action::RestoreCluster { .. }
                 | Action::RestoreServer { .. }
+                | Action::CopySlowly
+                | Action::Add { .. }
+                | Action::Remove { .. }
                 | Action::Leave { .. }
                 | Action::Replace { dead: false, .. }
+                | Action::Resolve { .. }
                 | Action::Recover { .. }
         );
         let has_begun = self.servers.borrow().iter().any(|server| server.has_new_build.get());
