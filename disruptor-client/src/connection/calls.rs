@@ -65,8 +65,8 @@ impl Calls {
         usize::try_from(number.checked_sub(self.first)?).ok()
     }
 
-    /// Returns the number and the frames of the unanswered calls from `number` on, up to an answered one. There are
-    /// at most `max_calls`, and a second one only within `max_bytes`.
+    /// Returns how many unanswered calls follow from `number` on, up to an answered one, and their frames.
+    /// There are at most `max_calls`, and a second one only within `max_bytes`.
     pub(super) fn run(&self, number: u64, max_calls: usize, max_bytes: usize) -> (usize, &[u8]) {
         let Some(position) = self.position(number).filter(|it| *it < self.len()) else { return (0, &[]) };
         let start = position.checked_sub(1).map_or(self.first_frame, |before| self.calls[before].frame_end);

@@ -75,8 +75,8 @@ impl Link {
         }
     }
 
-    /// Releases the lock, and makes the thread look at the table. The thread also looks after a loan has begun
-    /// or ended, so it is harmless if that happens meanwhile.
+    /// Releases the lock, and makes the thread look at the table. The thread also looks after a loan has
+    /// begun or ended, so it is harmless if that happens meanwhile.
     pub(super) fn wake(&self, state: MutexGuard<'_, State>) {
         let parked = state.loan.lender().cloned();
         drop(state);

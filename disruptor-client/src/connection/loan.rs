@@ -1,8 +1,8 @@
 //! Lets a caller that blocks read the socket itself. That saves a hand-over, and its calls stay on one core.
 //!
 //! The connection's thread lends the socket's [`Watcher`] once the same caller seems to be the only one that
-//! waits. Nobody reads between that caller's waits, so whoever else begins to wait must [recall](Loan::recall)
-//! it.
+//! waits. Nobody reads between that caller's waits, so whoever else begins to wait must
+//! [recall](Loan::recall) it.
 
 use std::thread::{self, Thread};
 
@@ -15,7 +15,8 @@ const LONE_WAITS_BEFORE_LOAN: u32 = 8;
 pub(super) struct Loan {
     /// How many times in a row a caller has blocked while nobody else was waiting.
     lone_waits: u32,
-    /// The connection's thread, while it has lent the watcher. It then parks, instead of waiting for the link.
+    /// The connection's thread, while it has lent the watcher. It then parks, instead of waiting for the
+    /// link.
     lender: Option<Thread>,
     /// The lent watcher, unless a caller is using it.
     watcher: Option<Box<Watcher>>,

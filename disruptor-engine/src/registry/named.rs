@@ -63,8 +63,8 @@ pub(crate) struct Named {
     pub(crate) is_reading: AtomicBool,
     pub(super) position_file: Mutex<PositionFile>,
     pub(crate) exceptions: Mutex<Exceptions>,
-    /// No exception has this sequence or a higher one. Each event is looked up in every upstream consumer, and
-    /// this saves their locks. Relaxed: it rises before the position passes the event, and readers of the
+    /// No exception has this sequence or a higher one. Each event is looked up in every upstream consumer,
+    /// and this saves their locks. Relaxed: it rises before the position passes the event, and readers of the
     /// position acquire that.
     exceptions_end: AtomicI64,
     pub(crate) direct_upstream: Vec<Arc<Named>>,

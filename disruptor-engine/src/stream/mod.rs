@@ -364,7 +364,8 @@ impl Stream {
         self.core.first_sequence()
     }
 
-    /// Returns a sequence from which all events are retained. Earlier ones may be too, but this reads no file.
+    /// Returns a sequence from which all events are retained. Earlier ones may be too, but this reads no
+    /// file.
     #[doc(hidden)]
     #[must_use]
     pub fn retained_from(&self) -> Sequence {

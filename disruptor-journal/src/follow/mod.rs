@@ -279,8 +279,8 @@ impl Tail {
         if segment.first > oldest { Err(recover::lost_start(&segment, oldest)) } else { Ok(segment.first) }
     }
 
-    /// A sequence from which retention has removed no event. It is the [first](Self::first_sequence), unless a
-    /// removal is unfinished. This reads no file, so it notices no damage.
+    /// A sequence from which retention has removed no event. It is the [first](Self::first_sequence), unless
+    /// a removal is unfinished. This reads no file, so it notices no damage.
     #[doc(hidden)]
     #[must_use]
     pub fn retained_from(&self) -> Sequence {

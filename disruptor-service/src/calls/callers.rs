@@ -279,7 +279,8 @@ impl<R> Callers<R> {
             replies_start = caller.awaited.start;
             self.remove_oldest_and_fail_unanswered();
         }
-        // This thread serves only one socket, so that many connections still spread over the server's threads.
+        // This thread serves only one socket, so that many connections still spread over the server's
+        // threads.
         if let Some(last) = last_mailbox {
             last.send_or_wake();
         }

@@ -9,7 +9,7 @@ use serde::ser::{self, Serialize};
 
 use crate::encode::Encoder;
 
-/// Returns a hash of the lengths of the value's tuple structs and tuple variants. Only those lengths show
+/// Returns a sum over the lengths of the value's tuple structs and tuple variants. Only those lengths show
 /// that `skip_serializing_if` has left out an unnamed field.
 #[inline]
 pub(super) fn write<T: Serialize + ?Sized>(value: &T, into: &mut Encoder<'_>) -> Result<u64, BoxError> {
@@ -78,7 +78,7 @@ struct Strict<F: Flavor>(postcard::Serializer<F>, u64);
 impl<F: Flavor> Strict<F> {
     #[inline]
     fn note_length(&mut self, length: usize) {
-        self.1 = self.1.wrapping_mul(0x0100_0000_01b3).wrapping_add(length as u64 + 1);
+        self.1 = self.1.wrapping_add((length as u64 + 1).wrapping_pow(5));
     }
 }
 

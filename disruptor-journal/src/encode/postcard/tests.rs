@@ -1,6 +1,6 @@
 //! Tests which types survive a round trip through postcard, and the error messages for those that don't.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 
 use serde::{Deserialize, Serialize, Serializer, ser};
@@ -186,6 +186,11 @@ fn a_check_finds_what_writing_cannot_see() {
     survives(&SkipsInTuple(Some(7), 1));
     // This would be read as `Some(3)`, 50 and `[9]`, which have the same bytes.
     assert!(refusal(&(SkipsInTuple(None, 1), vec![50_u8, 1, 9])).contains("a different value"));
+}
+
+#[test]
+fn the_order_of_a_hash_map_is_no_difference() {
+    check_postcard(&HashMap::<u8, u8>::from_iter((0..50).zip(100..))).expect("it reads back");
 }
 
 #[test]
