@@ -25,7 +25,8 @@ where
     let lengths = strict::write(value, into)?;
     let end = into.0.len();
     let decoded: T = decode(&into.0[start..]).map_err(|error| unreadable::<T>(&error.to_string()))?;
-    let is_same = strict::write(&decoded, into)? == lengths && has_same_bytes(&into.0[start..end], &into.0[end..]);
+    let is_same =
+        strict::write(&decoded, into)? == lengths && has_same_bytes(&into.0[start..end], &into.0[end..]);
     into.0.truncate(end);
     if is_same { Ok(()) } else { Err(unreadable::<T>("it would be a different value")) }
 }

@@ -34,7 +34,7 @@ impl<D: Declaration> Leader<D> {
         service.lead();
         let outputs = options().open(directory.join("outputs")).expect("opened");
         service.attach(log.clone(), outputs).expect("attached");
-        Self { service, replication, calls: Vec::new(), log: log }
+        Self { service, replication, calls: Vec::new(), log }
     }
 
     /// Commits one entry at a time, until `is_done`.

@@ -60,10 +60,12 @@ types! {
     #[serde(untagged)] enum SimilarOptional { A { a: u8, b: Option<u8> }, B { a: T } }
 }
 
+type Written = (Vec<u8>, Meaning);
+
 struct Type {
     name: &'static str,
     shape: Shape,
-    write: fn(Format, &mut Rng) -> Option<(Vec<u8>, Meaning)>,
+    write: fn(Format, &mut Rng) -> Option<Written>,
     read: fn(Format, &[u8]) -> Option<Meaning>,
     is_read_by: fn(&[u8], &Shape) -> bool,
 }
