@@ -128,7 +128,7 @@ impl Error {
             Self::Unreachable { url, reason, .. } => format!("cannot reach {url}: {reason}"),
             Self::Refused(refusal) => refusal.detail.clone(),
             Self::Answer { url, reason } => format!("{url} sent an invalid response: {reason}"),
-            Self::Data { reason, .. } => format!("the event can't be written as JSON: {reason}"),
+            Self::Data { reason, .. } => format!("the data can't be sent: {reason}"),
             Self::SessionClosed { reason, .. } => format!("the session has closed: {reason}"),
         }
     }

@@ -379,7 +379,7 @@ fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 /// Appends an event as JSON on one line.
 fn write_line<T: Serialize + ?Sized>(event: &T, line: &mut Vec<u8>) -> Result<(), String> {
     let begin = line.len();
-    crate::json::write(event, line)?;
+    disruptor_shape::write_json(event, line).map_err(|error| error.to_string())?;
     // Raw JSON may contain line breaks, but only between tokens, so they are safe to replace.
     line[begin..].iter_mut().filter(|byte| matches!(byte, b'\n' | b'\r')).for_each(|byte| *byte = b' ');
     Ok(())

@@ -42,6 +42,10 @@ impl Comparison {
         let is_json = self.format == Format::Json;
         match (old, new) {
             _ if old == new => {}
+            // The old type may have read several texts as one value, and would fail on the new one's.
+            (Shape::Checked(..), Shape::Scalar(_)) if self.is_next => {
+                self.refuse(path, &format!("is stored as {old}, and is now any {new}"));
+            }
             (Shape::Scalar(old) | Shape::Checked(old, _), Shape::Scalar(new))
                 if may_widen && self.is_wider(*old, *new) => {}
             (Shape::Option(old), Shape::Option(new)) => self.compare(old, new, path),

@@ -190,14 +190,16 @@ impl Trim<'_> {
         tag: Option<&str>,
     ) -> Result<Box<RawValue>, Mismatch> {
         let Shape::Struct { fields, is_partial, .. } = at.shape else { return Ok(write(&object)) };
-        let is_given = |field: &Member| object.keys().any(|name| field.is_named(&name.0));
+        let is_given = |field: &Member| object.keys().any(|name| self.means(&name.0, field));
         if let Some(missing) = fields.iter().find(|field| field.is_required && !is_given(field)) {
             return Err(Mismatch::new("is required").inside(missing.name()));
         }
         let mut kept = IndexMap::new();
         for (Name(name), value) in &object {
             let has_field = |shape: &Shape| shape.fields().any(|field| field.is_named(name));
-            if let Some(field) = fields.iter().find(|field| field.is_named(name)) {
+            let named = fields.iter().find(|field| field.is_named(name)).map(|field| (&**name, field));
+            let renamed = || fields.iter().find(|field| self.means(name, field)).map(|it| (it.name(), it));
+            if let Some((name, field)) = named.or_else(renamed) {
                 kept.insert(name, self.value(at.part(&field.shape), value).map_err(|it| it.inside(name))?);
             } else if tag == Some(name) || *is_partial && (has_field(self.reader) || !has_field(self.writer))
             {
@@ -206,6 +208,11 @@ impl Trim<'_> {
             }
         }
         Ok(write(&kept))
+    }
+
+    /// Whether `name` is the reader's field, also if the writer has renamed it and kept an alias.
+    fn means(&self, name: &str, field: &Member) -> bool {
+        field.is_named(name) || self.writer.fields().any(|it| it.is_named(name) && it.is_named(field.name()))
     }
 
     fn variant(

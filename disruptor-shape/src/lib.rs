@@ -6,6 +6,7 @@
 //! | `explore`, `probe` | find a shape, by trying samples on the type's `Deserialize` |
 //! | `compare` | whether one shape reads all values of another |
 //! | `json`, `binary` | whether a shape or a type reads one value |
+//! | `write` | writes JSON that reads back as the same value |
 
 mod binary;
 mod compare;
@@ -13,7 +14,9 @@ mod explore;
 mod json;
 mod probe;
 mod shape;
+mod write;
 
 pub use compare::Breaks;
 pub use json::ignored_field;
 pub use shape::{Format, Kind, Member, Mismatch, Shape};
+pub use write::write_json;

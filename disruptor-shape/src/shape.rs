@@ -180,6 +180,10 @@ impl Shape {
         })
     }
 
+    pub(crate) fn may_be_unordered(&self) -> bool {
+        self.all().into_iter().any(|it| matches!(it, Self::Set(_) | Self::Map(..) | Self::Hidden | Self::Any))
+    }
+
     /// Whether a field of the type could change without a change of this shape.
     #[must_use]
     pub fn hides_fields(&self) -> bool {

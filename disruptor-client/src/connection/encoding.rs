@@ -19,7 +19,7 @@ impl Encoding {
     #[inline]
     pub(super) fn write(self, value: &(impl Serialize + ?Sized), into: &mut Vec<u8>) -> Result<(), Error> {
         match self {
-            Self::Json => crate::json::write(value, into).map_err(Error::data),
+            Self::Json => disruptor_shape::write_json(value, into).map_err(Error::data),
             Self::Binary => {
                 *into = postcard::to_extend(value, std::mem::take(into)).map_err(Error::data)?;
                 Ok(())

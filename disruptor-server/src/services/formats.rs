@@ -4,6 +4,7 @@ use std::any::{Any, TypeId};
 use std::sync::OnceLock;
 
 use disruptor_service::{BoxError, Declaration};
+use disruptor_shape::write_json;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -74,7 +75,7 @@ fn write_reply_as_json<T: Serialize + Any>(reply: T, into: &mut Vec<u8>) -> serd
     let as_bytes = (&reply as &dyn Any).downcast_ref::<Vec<u8>>();
     match as_bytes {
         Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
-        None => serde_json::to_writer(into, &reply),
+        None => write_json(&reply, into),
     }
 }
 
@@ -100,7 +101,7 @@ impl<D: Declaration> Formats<D> {
         parse: impl Fn(&[u8]) -> Result<D::Input, BoxError> + Send + Sync + 'static,
         show: impl Fn(D::Reply) -> R + Send + Sync + 'static,
     ) -> Self {
-        let write_json = Box::new(move |reply, into: &mut Vec<u8>| serde_json::to_writer(into, &show(reply)));
+        let write_json = Box::new(move |reply, into: &mut Vec<u8>| write_json(&show(reply), into));
         Self {
             parse: Box::new(parse),
             syntax: Syntax::Custom,

@@ -324,7 +324,7 @@ fn parse_query<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, String> {
 }
 
 fn to_json(sequence: Sequence, reply: &impl Serialize) -> Result<Replied, RequestError> {
-    Replied::new(sequence, |text| serde_json::to_writer(text, reply))
+    Replied::new(sequence, |text| disruptor_shape::write_json(reply, text))
 }
 
 impl<D: Declaration> Backend for Served<D> {

@@ -197,6 +197,19 @@ fn a_retry_gets_its_reply_from_a_build_that_parses_its_body_differently() {
 }
 
 #[test]
+fn a_reply_that_json_would_change_fails_its_call() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let parse = |body: &[u8]| Ok::<Sale, BoxError>(serde_json::from_slice(body)?);
+    let till = Till { sum: Sum(0, Arc::default()) }.service();
+    let till = Served::with_formats(till, parse, |total| (total as f64 - 9.0).sqrt());
+    let server = plain(scratch.path()).service("till", till).start().expect("started");
+    wait_for(server.address(), "live");
+    let sale = || post(server.address(), "call", json!({ "amount": 5 }));
+    assert!(sale().expect(500).text().contains("is NaN"));
+    assert_eq!(sale().expect(200).json()["reply"], 1.0);
+}
+
+#[test]
 fn a_query_is_chosen_by_its_name_or_else_by_its_type() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path(), &Arc::default());

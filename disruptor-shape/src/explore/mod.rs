@@ -25,7 +25,7 @@ const MAX_DEPTH: usize = 48;
 const MAX_PASSES: usize = 3;
 
 /// One of these suits most types that check their text.
-const TEXTS: [&str; 11] = [
+const TEXTS: [&str; 12] = [
     "1",
     "A",
     "USD",
@@ -36,6 +36,7 @@ const TEXTS: [&str; 11] = [
     "2000-01-01",
     "127.0.0.1",
     "127.0.0.1:1",
+    "a@a.aa",
     "a://a@a.a",
 ];
 

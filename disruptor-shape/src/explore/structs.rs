@@ -124,10 +124,12 @@ fn finish(place: &Place<'_>, mut fields: Vec<Field>, is_partial: bool) -> Found 
     let unknown = [vec![(Sample::text("\0"), Sample::Null)], entries(&fields)].concat();
     let denies_unknown = place.reaction(Sample::Map(unknown)) == Some(Reaction::UnknownField);
     if let Some(Sample::Map(required)) = &example
-        && let Some(written) = place.written(Sample::Map(required.clone()))
+        && let [Some(written), Some(again)] = [(); 2].map(|()| place.written(Sample::Map(required.clone())))
     {
         for field in fields.iter_mut().filter(|field| !field.member.is_required) {
-            field.member.default = Some(default(place, field, required, &written).unwrap_or("?".to_owned()));
+            // A shape must be the same at each start, so it has no default that is drawn or counted.
+            let [one, other] = [&written, &again].map(|written| default(place, field, required, written));
+            field.member.default = Some(if one == other { one } else { None }.unwrap_or("?".to_owned()));
         }
     }
     let fields = fields.into_iter().map(|field| field.member).collect();
@@ -143,8 +145,9 @@ fn default(
     written: &Value,
 ) -> Option<String> {
     match field.member.names.iter().find_map(|name| written.get(name)) {
-        // A shape must be the same at each start, and other values may come from a clock.
+        // Other values may come from a clock, or have the order of a hash table.
         Some(Value::Number(number)) => (number.as_f64()?.abs() <= 1e6).then(|| number.to_string()),
+        Some(many) if many.to_string().contains(',') && field.member.shape.may_be_unordered() => None,
         Some(other) => Some(other.to_string()).filter(|json| !json.contains(|c: char| c.is_ascii_digit())),
         // With `skip_serializing_if`, the default is the value that isn't written.
         None => {

@@ -1,7 +1,8 @@
 //! Which fields of sent JSON a type ignores, and what its shape shows of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::SystemTime;
 
 use disruptor_shape::{Format, Shape, ignored_field};
@@ -72,4 +73,37 @@ fn a_shape_shows_buffered_fields_and_does_not_depend_on_the_clock() {
     assert_eq!(names, ["note", "extra", "items", "urgent", "from", "to", "at"]);
     assert_eq!(shape, Shape::of::<Command>(Format::Json));
     assert_eq!(serde_json::from_value::<Shape>(serde_json::to_value(&shape).unwrap()).unwrap(), shape);
+}
+
+#[test]
+fn a_shape_does_not_depend_on_a_random_default() {
+    #[derive(Serialize, Deserialize)]
+    #[serde(default)]
+    struct Drawn {
+        set: HashSet<char>,
+        number: u16,
+    }
+    static COUNT: AtomicU16 = AtomicU16::new(0);
+    impl Default for Drawn {
+        fn default() -> Self {
+            Self { set: ['a', 'b'].into(), number: COUNT.fetch_add(1, Ordering::Relaxed) }
+        }
+    }
+    let shape = || Shape::of::<Drawn>(Format::Json);
+    assert!((0..30).all(|_| shape() == shape()));
+}
+
+#[test]
+fn a_renamed_field_is_written_under_the_name_that_the_reader_knows() {
+    #[derive(Serialize, Deserialize)]
+    struct Old {
+        qty: u8,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct New {
+        #[serde(alias = "qty")]
+        quantity: u8,
+    }
+    let trimmed = Shape::of::<Old>(Format::Json).trim(br#"{"quantity":3}"#, &Shape::of::<New>(Format::Json));
+    assert_eq!(trimmed.unwrap(), br#"{"qty":3}"#);
 }
