@@ -275,7 +275,7 @@ impl<D: Declaration> Service<D> {
     /// # Errors
     /// Fails like [`skip`](Self::skip).
     pub fn accept_divergence(&self, sequence: Sequence) -> Result<(), Error> {
-        let is_divergence = |failure: &Failure| failure.kind == FailureKind::Diverged;
+        let is_divergence = |failure: &Failure| failure.kind.is_about_results();
         let failed = self.failed_status(sequence, "accept", is_divergence)?;
         self.decide(&failed, |commands| commands.accepted_divergences.push(sequence))
     }
@@ -424,8 +424,8 @@ impl<D: Declaration> Service<D> {
         let Status { version: current, build_version, .. } = self.live_status()?;
         if !(current..=build_version).contains(&version) {
             let reason = format!(
-                "cannot upgrade to version {version}: the log has version {current}, and this build has \
-                 version {build_version}"
+                "cannot upgrade to version {version}: the log has version {current}, and the leader's build \
+                 has version {build_version}"
             );
             return Err(Error::Rejected { reason });
         }

@@ -224,8 +224,9 @@ pub struct ServiceSnapshot {
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceFailure {
-    /// The kind of failure: `input`, `timer`, `effect`, `diverged`, `snapshot`, `outputs_behind`,
-    /// `log_behind`, `settings`, `version`, `storage` or `crash`. Newer servers may add kinds.
+    /// The kind of failure: `input`, `timer`, `effect`, `diverged`, `unverified`, `snapshot`,
+    /// `outputs_behind`, `log_behind`, `settings`, `version`, `storage` or `crash`. Newer servers may add
+    /// kinds.
     #[cfg_attr(feature = "utoipa", schema(example = "input"))]
     pub kind: String,
     /// The stage that failed, if the failure concerns one stage.

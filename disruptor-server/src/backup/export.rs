@@ -60,6 +60,8 @@ fn belongs_in_backup(consumer: &str, is_replicated: bool) -> bool {
         // outputs. The originals are in the outputs' pipeline. A copy may lag, so restoring it would rewind
         // its stage.
         Some(note) if note.starts_with("outputs-") => false,
+        // The builds of a service's servers say nothing about the servers that restore it.
+        Some("builds") => false,
         Some(_) => true,
         None => {
             // Every real consumer is copied, except the one with which the cluster replicates the stream.

@@ -207,6 +207,9 @@ impl ServiceHost {
                 ("diverged", format!("{hint} with `disruptor service accept-divergence {name} {at}`"))
             }
             (FailureKind::Diverged, None) => ("diverged", hint.to_owned()),
+            (FailureKind::Unverified, Some(at)) => {
+                ("unverified", format!("{hint} with `disruptor service accept-divergence {name} {at}`"))
+            }
             (FailureKind::Crash, _) => {
                 ("crash", format!("fix the cause, and run `disruptor service restart {name}`"))
             }

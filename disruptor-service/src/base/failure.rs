@@ -39,6 +39,8 @@ pub enum FailureKind {
     Effect,
     /// The replies, outputs or state differ from those that the leader recorded in the log.
     Diverged,
+    /// Another build may have answered the last calls, and their results are recorded nowhere within reach.
+    Unverified,
     /// This build can't load the snapshot, or the log no longer has the entries that follow a usable
     /// snapshot.
     Snapshot,
@@ -62,7 +64,21 @@ pub enum FailureKind {
     Crash,
 }
 
+impl FailureKind {
+    /// Whether the operator continues by accepting this build's results, and not by a skip.
+    pub(crate) fn is_about_results(self) -> bool {
+        matches!(self, Self::Diverged | Self::Unverified)
+    }
+}
+
 impl Failure {
+    /// For a call whose result this build can't compare with the answer that it may have had.
+    pub(crate) fn unverified(sequence: Sequence) -> Self {
+        let reason =
+            "another build may have answered the last calls, and their results weren't recorded here";
+        Self::new(FailureKind::Unverified, reason).at(sequence)
+    }
+
     pub(crate) fn new(kind: FailureKind, reason: impl fmt::Display) -> Self {
         Self {
             kind,
@@ -128,6 +144,9 @@ impl Failure {
             FailureKind::Effect => "fix the cause and restart the service, or skip that sequence",
             FailureKind::Diverged => {
                 "run the build that wrote the log and make its stages deterministic, or accept the divergence"
+            }
+            FailureKind::Unverified => {
+                "start the server that led last, or run the previous build once, or accept a divergence"
             }
             FailureKind::Snapshot => {
                 "run a build that can load the snapshot, or replay a complete log with `ignore_snapshots`"

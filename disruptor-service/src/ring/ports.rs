@@ -169,6 +169,8 @@ pub(crate) struct Ports {
     pub(crate) must_log_all_hashes: Flag,
     /// Set while another program may take over. A reply then waits for the commit of its hash.
     pub(crate) commits_hashes_first: Flag,
+    /// The first entry that the leader's hashes in the log haven't covered yet.
+    pub(crate) first_unhashed: Number,
     /// Set once the run's threads are told to stop.
     pub(crate) is_ending: Flag,
     /// The number of calls and ticks that the collector has seen in this run.
@@ -245,6 +247,7 @@ impl Ports {
             clone_cost: Mutex::default(),
             must_log_all_hashes: Flag::default(),
             commits_hashes_first: Flag::default(),
+            first_unhashed: Number::default(),
             is_ending: Flag::default(),
             calls_and_ticks: Number::default(),
             output_count: Number::default(),

@@ -116,10 +116,9 @@ fn answered_in(log: &Stream) -> Option<Answered> {
     Answered::load(log).filter(|answered| answered.to <= log.next_sequence())
 }
 
-/// Whether another server may have answered a call at which this program fails, although the log has no hash
-/// of it. The same program would have failed too, and a leader that knew of this one has logged its hashes
-/// first.
-fn may_be_answered_elsewhere(log: &Stream, program: u32) -> Result<bool, Failure> {
+/// Whether another server may have answered a call of which the log has no hash, with another result. The
+/// same program gives the same results, and a leader that knew of this one has logged its hashes first.
+pub(super) fn may_be_answered_elsewhere(log: &Stream, program: u32) -> Result<bool, Failure> {
     let builds = Builds::load(log)?;
     if !log.has_quorum() || builds.leader.is_none() || builds.programs().any(|known| known == program) {
         return Ok(false);
@@ -130,7 +129,7 @@ fn may_be_answered_elsewhere(log: &Stream, program: u32) -> Result<bool, Failure
 }
 
 /// Fails if a machine has stopped with answered calls whose results nobody has recorded, and another program
-/// would now replay them. A replicated service can't wait for the right program, because any voter may lead.
+/// would now replay them. This is the check of a single server.
 pub(super) fn check_answers_are_known(
     log: &Stream,
     program: u32,
@@ -150,11 +149,7 @@ pub(super) fn check_answers_are_known(
         false
     })?;
     match last_call {
-        Some(sequence) if !is_hashed(log, sequence)? => {
-            let reason = "the machine has stopped before the results of the last calls were recorded, so \
-                          this build's results may differ from the answers of the previous one";
-            Err(Failure::new(FailureKind::Diverged, reason).at(sequence))
-        }
+        Some(sequence) if !is_hashed(log, sequence)? => Err(Failure::unverified(sequence)),
         _ => Ok(()),
     }
 }

@@ -243,7 +243,7 @@ fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {
 /// Returns true if the operator has asked to accept or to skip this failure, which is at `sequence`.
 fn is_allowed_by_operator<D: Declaration>(shared: &Shared<D>, failure: &Failure, sequence: Sequence) -> bool {
     let commands = lock(&shared.commands);
-    if failure.kind == FailureKind::Diverged {
+    if failure.kind.is_about_results() {
         return commands.accepted_divergences.contains(&sequence);
     }
     // An answered call can't be skipped, but return true for it anyway. Recording the skip then fails, with

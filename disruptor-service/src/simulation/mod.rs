@@ -6,7 +6,7 @@
 // | `network` | runs a case on several services, and carries their messages |
 // | `world` | runs the steps of one service |
 // | `replica`, `view`, `clients` | its replicas, what an invariant sees of them, and its clients |
-// | `upgrade` | replicas of an earlier build |
+// | `upgrade` | a machine of either build |
 // | `clock`, `process` | the slow checks, for the real clock and for state in a `static` |
 
 mod case;
@@ -28,8 +28,7 @@ use std::ops::Range;
 use case::Step;
 use network::{Member, Network, SettledCondition};
 use process::SecondProcess;
-use replica::{Checks, Found};
-use upgrade::OldBuild;
+use replica::{Checks, Found, OldBuild};
 use world::{Simulated, World};
 
 use crate::base::declaration::{Declaration, InputType, Keeps, Target};

@@ -5,20 +5,24 @@
 //! thread.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use disruptor_journal::Sequence;
 
-use super::upgrade::{AnyMachine, OldBuild};
+use super::upgrade::AnyMachine;
 use super::{Fault, View};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
 use crate::base::identity::Caller;
 use crate::base::stamp::Stamp;
 use crate::base::sync::catch_panic;
+use crate::calls::gate::Readers;
 use crate::recovery::{judge, survey};
 use crate::setup::builder::Builder;
 use crate::snapshot::{NOTES, WorkerState};
 use crate::stages::machine::{Machine, Results, show};
+use crate::stored::builds::Build;
+use crate::stored::contract::{Codec, INPUT};
 use crate::stored::decisions::Decisions;
 use crate::stored::entry::{ChannelEntry, Entry, Origin, SessionEntry};
 use crate::stored::limits::Limits;
@@ -39,6 +43,36 @@ pub(super) struct Checks<D: Declaration> {
     /// Each describes the state as a text, which must be equal on all replicas.
     pub(super) queries: Vec<Named<Query<D>>>,
     pub(super) old: Option<OldBuild>,
+}
+
+pub(super) type AnyReplica = Box<Replica<dyn AnyMachine>>;
+
+type Start = dyn Fn(&Disk, Option<&[u8]>) -> Result<AnyReplica, Found>;
+
+/// The build from which a simulation upgrades.
+pub(super) struct OldBuild {
+    pub(super) start: Box<Start>,
+    pub(super) version: u32,
+    /// What a leader checks while a voter has this build.
+    pub(super) readers: Option<Arc<Readers>>,
+}
+
+impl OldBuild {
+    pub(super) fn new<D: Declaration, Old: Declaration>(
+        new: &Builder<D>,
+        old: impl Fn() -> Builder<Old> + 'static,
+    ) -> Self {
+        let [own, other] = [&new.config, &old().config].map(|it| Build::new::<D>(it.version, &it.contract));
+        let codec = new.config.contract.codec(INPUT).unwrap_or(Codec::OWN);
+        let readers = Readers::new::<D>(&own.input, codec, [(&"old".to_owned(), &other.input)].into_iter());
+        let checks = Checks::new(old);
+        let start = move |disk: &Disk, snapshot: Option<&[u8]>| {
+            // Only the first leader records its types. The others have them among the recorded ones.
+            let replica = checks.start_with(disk, snapshot, 0, disk.manifest.is_none())?;
+            Ok(Box::new(Replica { is_old: true, ..replica }) as AnyReplica)
+        };
+        Self { start: Box::new(start), version: other.version, readers }
+    }
 }
 
 /// A fault that the simulation has found in the service, and its description for the user.

@@ -613,6 +613,7 @@ impl<D: Declaration> Collector<D> {
         // `verify_hashes` hasn't checked. A new leader fails if there is such an entry after its replay.
         let first_mismatch = self.setup.writer.first_mismatch(next);
         ports.first_mismatch.set(first_mismatch.unwrap_or(Sequence::MAX));
+        ports.first_unhashed.set(self.hashes.first_uncovered());
         ports.calls_and_ticks.set(self.calls_and_ticks);
         ports.output_count.set(self.setup.writer.produced.count as i64);
         ports.version.set(version.into());

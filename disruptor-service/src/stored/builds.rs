@@ -18,13 +18,19 @@ use crate::base::status::BuildStatus;
 
 pub(crate) const NOTE: &str = "builds";
 
-/// Identifies this executable by its size and its start, where linkers put a hash of the whole file.
+/// The type and the owner of the ELF note in which a linker puts a hash of the whole file.
+const BUILD_ID: &[u8] = b"\x03\0\0\0GNU\0";
+
+/// Identifies this executable by its size and its start, if that has a build id, or else by all its bytes.
 static EXECUTABLE: LazyLock<u64> = LazyLock::new(|| {
     let hash = || {
         let file = File::open(std::env::current_exe()?)?;
-        let mut start = Vec::new();
-        (&file).take(64 << 10).read_to_end(&mut start)?;
-        io::Result::Ok(hashes::add(file.metadata()?.len(), &start))
+        let mut bytes = Vec::new();
+        (&file).take(64 << 10).read_to_end(&mut bytes)?;
+        if !bytes.windows(BUILD_ID.len()).any(|window| window == BUILD_ID) {
+            (&file).read_to_end(&mut bytes)?;
+        }
+        io::Result::Ok(hashes::add(file.metadata()?.len(), &bytes))
     };
     hash().unwrap_or_default()
 });
@@ -60,7 +66,7 @@ impl Build {
 /// `docs/reference/formats.md` specifies the fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Builds {
-    /// The program of the last leader.
+    /// The program of the last leader, unless the log is known to have the hashes of all its answers.
     pub(crate) leader: Option<u32>,
     /// The last build whose id all voters have had.
     pub(crate) common: Option<Build>,

@@ -85,7 +85,7 @@ impl Decisions {
         end: Sequence,
     ) {
         match failure.sequence {
-            Some(sequence) if failure.kind != FailureKind::Diverged => self.skip(sequence, failure, manifest),
+            Some(sequence) if !failure.kind.is_about_results() => self.skip(sequence, failure, manifest),
             // The results differ from the leader's hashes, or the failure has no sequence. Either way, there
             // is no entry to skip. Instead, stop comparing results with the hashes logged before `end`.
             _ => self.accept_divergence_below(end),

@@ -3,10 +3,11 @@
 use std::borrow::Cow;
 
 use disruptor_journal::{BoxError, Decode, Encode, Encoder, FromBytes};
+use disruptor_shape::{Mismatch, Shape};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::contract::Shaped;
+use super::contract::{Shaped, StoredType};
 
 /// Precedes a stored message. A call is stored as if its type were the whole input.
 const MESSAGE: &[u8] = b"@message ";
@@ -31,6 +32,23 @@ impl<'a> Input<&'a [u8], &'a [u8]> {
 
     pub(crate) fn prefix_and_value(stored: &'a [u8]) -> (&'a [u8], &'a [u8]) {
         stored.split_at(if stored.starts_with(MESSAGE) { MESSAGE.len() } else { 0 })
+    }
+}
+
+impl<C: Shaped, M: Shaped> Shaped for Input<C, M> {
+    fn stored_type() -> StoredType {
+        StoredType::Input(Box::new([C::stored_type(), M::stored_type()]))
+    }
+
+    fn check_binary(stored: &[u8], reader: &Shape) -> Result<(), Mismatch> {
+        match Input::split(stored) {
+            Input::Call(call) => C::check_binary(call, reader),
+            Input::Message(message) => M::check_binary(message, reader),
+        }
+    }
+
+    fn ignored_field(sent: &[u8], stored: &[u8]) -> Option<String> {
+        C::ignored_field(sent, stored)
     }
 }
 

@@ -101,7 +101,7 @@ fn after_a_power_loss_only_the_same_build_replays_unrecorded_answers_unasked() {
     first::till().start(&same).expect("it gives the same answers");
     lose_power(other.path());
     let Err(Error::Failed(failure)) = dearer::till().start(&other) else { panic!("it can't know") };
-    assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(0)));
+    assert_eq!((failure.kind, failure.sequence), (FailureKind::Unverified, Some(0)));
     let till = dearer::till().accept_divergence(0).start(&other).expect("the operator has decided");
     assert_eq!(till.call(&dearer::Command::Pay { cents: 0 }).expect("a reply").value, 102);
 }

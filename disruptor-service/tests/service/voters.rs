@@ -4,11 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use disruptor_engine::Consumer;
-use disruptor_service::{Builder, CallError, Declaration, Pending, Service, Start, Stream, is_internal};
+use disruptor_service::{
+    Builder, CallError, Declaration, FailureKind, Pending, Service, Start, Stream, is_internal,
+};
 use testkit::{LONG, until};
 
 use crate::bank::options;
-use crate::builds::{broken, first, richer};
+use crate::builds::{broken, dearer, first, richer};
 
 /// Returns what a voter with this build tells its leader.
 fn told<D: Declaration>(build: Builder<D>) -> Vec<u8> {
@@ -78,7 +80,7 @@ impl<D: Declaration> Leader<D> {
 }
 
 #[test]
-fn a_leaderlogs_only_what_an_absent_voter_reads() {
+fn a_leader_logs_only_what_an_absent_voter_reads() {
     use richer::Command::{Count, Pay};
 
     let scratch = tempfile::tempdir().expect("a directory");
@@ -93,7 +95,7 @@ fn a_leaderlogs_only_what_an_absent_voter_reads() {
         leader
             .call(&Count)
             .expect_err("refused")
-            .contains("`n2` runs another build, for which `input.Count`")
+            .contains("`n2` was last seen with another build, for which `input.Count`")
     );
     assert!(
         leader.call(&Pay { cents: 2, tip: 1 }).expect_err("refused").contains("`input.Pay.tip` is unknown")
@@ -123,8 +125,9 @@ fn while_builds_differ_a_reply_waits_for_the_commit_of_its_hash() {
     leader.crash();
 }
 
-#[test]
-fn a_build_that_the_last_leader_did_not_know_skips_nothing() {
+/// Returns another server's copy of the log of a leader that has crashed, and the call that it has just
+/// answered.
+fn copy_after_answer() -> (tempfile::TempDir, i64) {
     let scratch = tempfile::tempdir().expect("a directory");
     let mut leader = Leader::start(scratch.path(), first::till());
     leader.learn(&told(first::till()));
@@ -132,11 +135,47 @@ fn a_build_that_the_last_leader_did_not_know_skips_nothing() {
     leader.commit_until(|_| pending.is_ready());
     let sequence = pending.wait().expect("a reply").sequence;
     leader.crash();
-    // Another server has only the log.
     std::fs::remove_file(scratch.path().join("log/answered")).expect("removed");
+    (scratch, sequence)
+}
 
+#[test]
+fn a_build_that_the_last_leader_did_not_know_skips_nothing() {
+    let (scratch, sequence) = copy_after_answer();
     let next = Leader::start(scratch.path(), broken::till());
     let advice = next.service.wait_until_recovered(LONG).expect_err("it fails").to_string();
     assert!(advice.ends_with("which another build may have answered"), "{advice}");
     assert!(next.service.skip(sequence).expect_err("refused").to_string().contains("can't be skipped"));
+}
+
+#[test]
+fn a_build_that_the_last_leader_did_not_know_changes_no_answer_unasked() {
+    let (scratch, sequence) = copy_after_answer();
+    let mut next = Leader::start(scratch.path(), dearer::till());
+    next.service.wait_until_recovered(LONG).expect_err("it can't know");
+    let failure = next.service.status().failure.expect("a failure");
+    assert_eq!((failure.kind, failure.sequence), (FailureKind::Unverified, Some(sequence)));
+    let service = next.service.clone();
+    let accepting = std::thread::spawn(move || service.accept_divergence(sequence));
+    next.commit_until(|_| accepting.is_finished());
+    accepting.join().expect("it returns").expect("accepted");
+    next.commit_until(|it| it.service.wait_until_recovered(Duration::ZERO).is_ok());
+    assert_eq!(next.call(&dearer::Command::Pay { cents: 0 }), Ok(3));
+    next.crash();
+}
+
+#[test]
+fn a_fix_takes_over_from_a_leader_that_has_failed() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let mut leader = Leader::start(scratch.path(), broken::till());
+    leader.learn(&told(broken::till()));
+    let _unanswered = leader.service.send(&broken::Command::Pay { cents: 1 }).expect("sent");
+    leader.commit_until(|it| it.service.status().failure.is_some());
+    leader.crash();
+    std::fs::remove_file(scratch.path().join("log/answered")).expect("removed");
+
+    let mut next = Leader::start(scratch.path(), first::till());
+    next.commit_until(|it| it.service.wait_until_recovered(Duration::ZERO).is_ok());
+    assert_eq!(next.call(&first::Command::Pay { cents: 1 }), Ok(2));
+    next.crash();
 }

@@ -49,8 +49,8 @@ impl Readers {
         for (voter, theirs) in &self.others {
             let refuse = |mismatch: Mismatch| {
                 format!(
-                    "the server `{voter}` runs another build, for which {}: send this call once all servers \
-                     run the same build",
+                    "the server `{voter}` was last seen with another build, for which {}: send this call \
+                     once all servers run the same build",
                     mismatch.of(INPUT)
                 )
             };

@@ -2,12 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use super::{FollowUps, Run};
+use disruptor_engine::Stream;
+use disruptor_journal::Sequence;
+
+use super::{FollowUps, Run, STOP_POLL_INTERVAL};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
 use crate::base::sync::lock;
 use crate::calls::gate::Readers;
+use crate::run::checks::{is_hashed, may_be_answered_elsewhere};
+use crate::stored::answered::Answered;
 use crate::stored::builds::{Builds, NOTE};
+use crate::stored::entry::Entry;
+use crate::stored::source::Source;
 
 /// How long one turn waits for the commit of the hashes.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -20,6 +27,16 @@ impl<D: Declaration> Run<D> {
             *lock(&self.handle.builds) = Builds::load(&self.log)?;
         }
         Ok(())
+    }
+
+    /// Returns the first replayed call that another build may have answered with another result.
+    pub(super) fn first_unverified_call(&self) -> Result<Option<Sequence>, Failure> {
+        if !may_be_answered_elsewhere(&self.log, self.shared.build.program)? {
+            return Ok(None);
+        }
+        let accepted_below = lock(&self.handle.watch).accepted_below;
+        let from = self.handle.ports.first_unhashed.get().max(accepted_below);
+        self.log.find(from, |_, entry| matches!(entry, Entry::Call { .. }))
     }
 
     /// Records this leader's build and what the voters have told it. Returns true if the note has changed.
@@ -81,4 +98,18 @@ impl<D: Declaration> Run<D> {
         self.wait(deadline, FollowUps::Write, &are_committed);
         are_committed()
     }
+}
+
+/// After a leader has failed, records that the log has the hashes of all its answers, so that a build with a
+/// fix may take over.
+pub(super) fn release_lead(log: &Stream) -> Result<(), Failure> {
+    let Some(Answered { from, to, .. }) = Answered::load(log) else { return Ok(()) };
+    let (end, deadline) = (log.next_sequence(), Instant::now() + COMMIT_TIMEOUT);
+    while log.committed() < end && Instant::now() < deadline {
+        std::thread::sleep(STOP_POLL_INTERVAL);
+    }
+    if log.committed() >= end && (from == to || is_hashed(log, to - 1)?) {
+        Builds { leader: None, ..Builds::load(log)? }.save(log)?;
+    }
+    Ok(())
 }

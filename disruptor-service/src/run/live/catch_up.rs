@@ -56,7 +56,9 @@ impl<D: Declaration> Run<D> {
         }
         self.replan_to_adopt_snapshot()?;
         // A standby gets here in every call, and `update` wakes all waiters, so update only on a change.
-        if lock(&self.shared.current).status.phase != Phase::Standby {
+        let is_standby = lock(&self.shared.current).status.phase == Phase::Standby;
+        // While it recovers, the cluster prefers other leaders.
+        if !is_standby && self.first_unverified_call()?.is_none() {
             self.shared.update(|current| current.status.phase = Phase::Standby);
         }
         Ok(POLL_INTERVAL)
@@ -189,7 +191,7 @@ impl<D: Declaration> Run<D> {
     }
 
     /// Fails if the stored outputs or snapshots reach beyond `end`, the end of the log, or if the replay has
-    /// produced outputs that differ from the stored ones.
+    /// produced results that differ from earlier ones, or may.
     fn check_history(&self, end: Sequence) -> Result<(), Failure> {
         let handled_below = self.preconditions.handled_below;
         if end < handled_below {
@@ -203,7 +205,7 @@ impl<D: Declaration> Run<D> {
             let reason = "the outputs differ from those in the output stream";
             return Err(Failure::new(FailureKind::Diverged, reason).at(first_mismatch.get()));
         }
-        Ok(())
+        self.first_unverified_call()?.map_or(Ok(()), |call| Err(Failure::unverified(call)))
     }
 
     /// Stores the manifest, the list of effects and the builds as notes of the log, and waits until the

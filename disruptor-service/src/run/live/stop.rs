@@ -190,6 +190,10 @@ impl<D: Declaration> Run<D> {
         store_effect_positions(ports);
 
         let error = ports.error();
+        if error.is_some() && ports.is_live.get() && log.has_quorum() {
+            // If this fails, another build merely has to wait for this server.
+            drop(super::builds::release_lead(&log));
+        }
         // `status` reads its figures from the current run, so call it before the run is removed.
         let status = shared.status();
         shared.update(|current| {

@@ -23,7 +23,8 @@ use super::{
 use crate::base::sync::catch_panic;
 
 const FIX: &str = "the binary format stores no names or types, so remove serde's `tag`, `untagged`, \
-                   `flatten` and `skip_serializing_if` and any `serde_json::Value`, or use JSON";
+                   `flatten` and `skip…`, and types that read any value, such as `serde_json::Value` or a \
+                   decimal without `with`, or use JSON";
 
 /// How much stack the check may use below the first byte that it reads. Rust's threads have 2 MiB.
 const MAX_STACK_BYTES: usize = 1 << 20;

@@ -257,18 +257,21 @@ fn required_confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String,
 
 /// Fails with a message that lists the refused changes by their paths, if there are any.
 fn fail_if_any(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
-    let Some(first_refused) = refused.values().next() else { return Ok(()) };
-    let confirmation = &first_refused.confirmation;
-    let mut listed = Vec::new();
-    for (path, Refused { reason, .. }) in refused.iter().take(MAX_LISTED_BREAKS) {
+    if refused.is_empty() {
+        return Ok(());
+    }
+    let (mut listed, mut calls) = (Vec::new(), Vec::new());
+    for (path, Refused { reason, confirmation }) in refused.iter().take(MAX_LISTED_BREAKS) {
         listed.push(format!("`{path}` {reason}"));
+        calls.push(format!("`accept_type_change({confirmation:?})`"));
     }
     if refused.len() > MAX_LISTED_BREAKS {
         listed.push(format!("{} more", refused.len() - MAX_LISTED_BREAKS));
     }
     Err(format!(
         "this build's types can't read the stored ones: {}; if the build does read that data, or none is \
-         stored, call `accept_type_change({confirmation:?})`",
-        listed.join("; ")
+         stored, call {}",
+        listed.join("; "),
+        calls.join(" and ")
     ))
 }

@@ -5,8 +5,6 @@ use std::marker::PhantomData;
 use disruptor_shape::{Breaks, Format, Member, Mismatch, Shape};
 use serde::{Deserialize, Serialize};
 
-use crate::stored::message::Input;
-
 /// Describes the stored bytes of a type. `docs/reference/formats.md` specifies its JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -21,7 +19,7 @@ pub enum StoredType {
     Raw(Shape),
     /// A `Result`.
     Result(Box<[StoredType; 2]>),
-    /// An [`Input`]: the type of the calls, and that of the messages.
+    /// An [`Input`](crate::Input): the type of the calls, and that of the messages.
     Input(Box<[StoredType; 2]>),
     /// The user's own codec, of which nothing is known.
     Own,
@@ -109,23 +107,6 @@ pub trait Shaped {
 impl<T: Shaped, E: Shaped> Shaped for Result<T, E> {
     fn stored_type() -> StoredType {
         StoredType::Result(Box::new([T::stored_type(), E::stored_type()]))
-    }
-}
-
-impl<C: Shaped, M: Shaped> Shaped for Input<C, M> {
-    fn stored_type() -> StoredType {
-        StoredType::Input(Box::new([C::stored_type(), M::stored_type()]))
-    }
-
-    fn check_binary(stored: &[u8], reader: &Shape) -> Result<(), Mismatch> {
-        match Input::split(stored) {
-            Input::Call(call) => C::check_binary(call, reader),
-            Input::Message(message) => M::check_binary(message, reader),
-        }
-    }
-
-    fn ignored_field(sent: &[u8], stored: &[u8]) -> Option<String> {
-        C::ignored_field(sent, stored)
     }
 }
 
