@@ -41,9 +41,11 @@ pub(super) fn binding(
     };
     let handler = Expr::new(quote!(self))?;
     let function = listed(body, args, clause, planned, &handler);
+    // The `impl Apply` names the event's type, so the trait can't be more visible than the pipeline.
+    let visibility = &body.named.as_ref()?.visibility;
     Some(quote! {
         #[doc(hidden)]
-        pub trait #name<DisruptorR, DisruptorX>: __disruptor::Sized + __disruptor::Send #clone {
+        #visibility trait #name<DisruptorR, DisruptorX>: __disruptor::Sized + __disruptor::Send #clone {
             #bind;
         }
         impl<DisruptorH, #parameter> #name<#outcome, ()> for DisruptorH

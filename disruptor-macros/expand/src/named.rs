@@ -335,14 +335,14 @@ fn poller_types(body: &Body, plan: &ExpansionPlan, memory: &TokenStream) -> (Vec
 /// instead.
 fn returned_in_struct(name: &Ident, plan: &ExpansionPlan, fields: &[Field<'_>]) -> ReturnedHandlers {
     let (mut kinds, mut given, mut closed) = (vec![], vec![], vec![]);
-    for id in 0..plan.stages.len() {
+    for (id, stage) in plan.stages.iter().enumerate() {
         let (handler, parameter) = (stages::handler_variable(id), super::parameter(id));
         match fields.iter().find(|field| field.id == id) {
             Some(Field { name, .. }) => {
                 kinds.push(quote!(#parameter::Handler));
                 given.push(quote!(#name: #handler()));
             }
-            None if plan.stages[id].polled.is_some() => {}
+            None if stage.polled.is_some() => {}
             None => closed.push(handler),
         }
     }
