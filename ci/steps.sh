@@ -49,7 +49,8 @@ run() {
   ) 2>&1 | tee -a "$log"
   case $name:${PIPESTATUS[0]} in
   *:0) outcome=passed ;;
-  miri:"$UNSUPPORTED_STATUS" | lost-writes:"$UNSUPPORTED_STATUS") outcome="this machine can't run it" ;;
+  miri:"$UNSUPPORTED_STATUS" | lost-writes:"$UNSUPPORTED_STATUS") ;&
+  platforms:"$UNSUPPORTED_STATUS" | arm:"$UNSUPPORTED_STATUS") outcome="this machine can't run it" ;;
   *) outcome=FAILED failed+=("$name") ;;
   esac
   set -e

@@ -13,7 +13,7 @@ fail() {
   exit 1
 }
 
-# Ends a check that this kind of machine can't support. ci/slow accepts that from two checks only.
+# Ends a check that this kind of machine can't support. ci/slow accepts that from a few checks only.
 unsupported() {
   echo "${0##*/}: UNSUPPORTED: $*"
   exit "$UNSUPPORTED_STATUS"
@@ -26,9 +26,7 @@ need() {
   done
 }
 
-# Makes `cargo` and `rustc` those of the `rust-version` in Cargo.toml.
-use_oldest_rust() {
-  ci/setup --oldest-rust
-  PATH=$tools/oldest-rust/bin:$PATH
-  unset RUSTC
+# Adds the standard libraries of these targets to the toolchain.
+need_targets() {
+  rustup --quiet target add "$@" || unsupported "rustup can't add the standard library for $*"
 }

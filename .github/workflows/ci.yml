@@ -17,7 +17,7 @@ concurrency:
 
 env:
   # The expected compile errors and the instruction counts are those of this version.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
   CARGO_INCREMENTAL: "0"
 
 jobs:
@@ -45,11 +45,9 @@ jobs:
 
   # What `ci/platforms` only type-checks, these machines compile and link.
   platforms:
-    name: Rust 1.90 on ${{ matrix.os }}
+    name: ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
     timeout-minutes: 45
-    env:
-      RUSTUP_TOOLCHAIN: 1.90.0
     defaults:
       run:
         shell: bash
@@ -73,7 +71,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     env:
-      RUSTUP_TOOLCHAIN: nightly-2026-05-20
+      RUSTUP_TOOLCHAIN: nightly
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component miri,rust-src
@@ -97,7 +95,7 @@ jobs:
           python-version: "3.11"
       - uses: actions/setup-node@v4
         with:
-          node-version: "20"
+          node-version: "26"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       - name: Free disk space for the builds
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet

@@ -87,7 +87,7 @@ class Programs(unittest.TestCase):
             "--ignoreConfig",
             "--strict",
             "--target",
-            "es2022",
+            "esnext",
             "--module",
             "nodenext",
             "--types",

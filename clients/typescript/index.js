@@ -146,9 +146,6 @@ function describe(error) {
 
 // JSON
 
-// Node.js 20 hides a number's text from a reviver, so large integers pass as marked strings.
-const MARK = `${crypto.getRandomValues(new Uint32Array(4)).join("-")}:`;
-const LITERAL = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 const UNPLAIN_TEXT = /["\\]|[^ -\ud7ff]/, LONE_SURROGATE = /\p{Surrogate}/u;
 // No server reads JSON that is nested this deeply, and the stack is far from its end.
 const MAX_DEPTH = 500;
@@ -256,9 +253,10 @@ function write(value, path) {
 const exactJson = {
   parse(text) {
     if (!/\d{16}/.test(text)) return JSON.parse(text);
-    const isLarge = (/** @type {string} */ it) => /^-?\d+$/.test(it) && !Number.isSafeInteger(+it);
-    return JSON.parse(text.replace(LITERAL, (it) => (isLarge(it) ? `"${MARK}${it}"` : it)), (_, it) =>
-      typeof it === "string" && it.startsWith(MARK) ? BigInt(it.slice(MARK.length)) : it);
+    return JSON.parse(text, (_, it, /** @type {any} */ context = undefined) => {
+      const isLarge = typeof it === "number" && !Number.isSafeInteger(it) && /^-?\d+$/.test(context.source);
+      return isLarge ? BigInt(context.source) : it;
+    });
   },
   stringify: (value) => write(value, []),
 };
@@ -859,7 +857,6 @@ export class Connection {
     const path = `/api/v1/disruptor/${encodeURIComponent(service)}/connect`;
     const servers = parseUrls([urls].flat().map((url) => url.trim().replace(/\/+$/, "") + path));
     const WebSocket = options.WebSocket ?? globalThis.WebSocket;
-    if (!WebSocket) throw new TypeError("pass the option `WebSocket`, as from the package `ws`");
     const silenceMillis = Math.max(options.silenceMillis ?? 2_000, MIN_SILENCE_MILLIS);
     const retryForMillis = options.retryForMillis ?? 30_000;
     this.#options = { ...options, WebSocket, silenceMillis, retryForMillis };

@@ -350,7 +350,7 @@ impl TapReader {
         let moved = |next| (next != FREE).then_some(self.next);
         // Release: pairs with `Held::next`. After that load, the tap may overwrite the copies that this
         // observer has read.
-        if copies.seats[seat].next.fetch_update(Ordering::Release, Ordering::Relaxed, moved).is_err() {
+        if copies.seats[seat].next.try_update(Ordering::Release, Ordering::Relaxed, moved).is_err() {
             self.seat = None;
         }
     }

@@ -1,6 +1,7 @@
 //! How the inputs and the replies of a connection's calls travel. Queries and private messages are always JSON.
 
 use disruptor_api::{Refusal, build};
+use postcard::{DecodeError, DeserializerError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -20,10 +21,7 @@ impl Encoding {
     pub(super) fn write(self, value: &(impl Serialize + ?Sized), into: &mut Vec<u8>) -> Result<(), Error> {
         match self {
             Self::Json => disruptor_shape::write_json(value, into).map_err(Error::data),
-            Self::Binary => {
-                *into = postcard::to_extend(value, std::mem::take(into)).map_err(Error::data)?;
-                Ok(())
-            }
+            Self::Binary => postcard::serialize_with_flavor(value, into).map_err(Error::data),
         }
     }
 
@@ -35,6 +33,7 @@ impl Encoding {
         let cause = match postcard::take_from_bytes(reply) {
             Ok((value, [])) => return Ok(value),
             Ok((_, rest)) => format!("{} bytes follow the value", rest.len()),
+            Err(DeserializerError::Decode(DecodeError::Pop(_))) => "it ends too early".to_owned(),
             Err(error) => error.to_string(),
         };
         Err(http.wrong(format!(

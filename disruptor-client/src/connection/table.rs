@@ -48,7 +48,7 @@ impl Default for Terms {
 struct Slot {
     state: SlotState,
     /// A query's body, and after a success the reply.
-    bytes: SmallVec<[u8; 32]>,
+    bytes: SmallVec<u8, 32>,
 }
 
 #[derive(Default)]
@@ -178,7 +178,7 @@ impl Table {
         let slot = self.free_slot();
         match query {
             Some(options) => {
-                self.slots[slot as usize].bytes.extend_from_slice(body);
+                self.slots[slot as usize].bytes.extend_from_slice_copy(body);
                 let number = self.next_query;
                 self.next_query += 1;
                 self.queries.push(Query {
@@ -211,7 +211,7 @@ impl Table {
     pub(super) fn add_connected(&mut self) -> u32 {
         let index = self.free_slot();
         let slot = &mut self.slots[index as usize];
-        slot.bytes.extend_from_slice(b"null");
+        slot.bytes.extend_from_slice_copy(b"null");
         slot.state = SlotState::Replied(self.seen);
         index
     }
@@ -471,7 +471,7 @@ impl Table {
         slot.bytes.clear();
         let state = match outcome {
             Ok((sequence, payload)) => {
-                slot.bytes.extend_from_slice(payload);
+                slot.bytes.extend_from_slice_copy(payload);
                 SlotState::Replied(sequence)
             }
             Err(error) => SlotState::Failed(error),

@@ -443,8 +443,8 @@ fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
         for _ in 0..30 {
             network.run_for(Duration::from_secs(1));
             assert_eq!(refused(&network), out, "seed {seed}");
-            for number in 0..5 {
-                let twin = network.nodes[number].others().find(|(node, _)| &*node.name == "twin").unwrap();
+            for observer in &network.nodes[..5] {
+                let twin = observer.others().find(|(node, _)| &*node.name == "twin").unwrap();
                 assert_eq!((twin.0.address, twin.1), (kept, State::Alive), "seed {seed}");
             }
         }

@@ -65,7 +65,7 @@ impl Filter {
     /// Frees half of the memory. The filter keeps all its hashes, and gives more false positives.
     pub(super) fn halve(&mut self) {
         assert!(self.can_halve(), "a filter keeps at least one block");
-        self.0 = self.0.chunks_exact(2).map(|pair| pair[0].union(pair[1])).collect();
+        self.0 = self.0.as_chunks().0.iter().map(|&[one, other]| one.union(other)).collect();
     }
 
     pub(super) fn encode(&self, into: &mut Vec<u8>) {

@@ -26,7 +26,7 @@ impl Chance {
         // The constants of a linear congruential generator by Knuth.
         let next =
             |last: u64| last.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let last = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
+        let last = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, |last| Some(next(last)));
         assert!(last.expect("always some") >> 33 & 0x7f > 0, "struck");
     }
 }

@@ -6,6 +6,7 @@ mod strict;
 use std::any::type_name;
 
 use disruptor_runtime::BoxError;
+use postcard::{DecodeError, DeserializerError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -100,7 +101,10 @@ fn unreadable<T>(cause: &str) -> BoxError {
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| match error {
-        postcard::Error::WontImplement => {
+        DeserializerError::Decode(DecodeError::Pop(_)) => "the bytes end before the value does".into(),
+        DeserializerError::UnsupportedDeserAny
+        | DeserializerError::UnsupportedDeserIdent
+        | DeserializerError::UnsupportedDeserIgnoredAny => {
             BoxError::from("the type needs to know what it reads, and postcard stores no types")
         }
         error => error.into(),

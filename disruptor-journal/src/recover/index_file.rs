@@ -51,7 +51,7 @@ pub(crate) fn read(segment_file: &Entry, journal: u64, segment: u64) -> Option<I
         && head[12..16] == checksum(&bytes).to_le_bytes()
         && number(16)? == journal
         && number(24)? == segment;
-    let entries = entries.chunks_exact(ENTRY).map(|entry| {
+    let entries = entries.as_chunks::<ENTRY>().0.iter().map(|entry| {
         let (sequence, at) = entry.split_at(8);
         let sequence = Sequence::from_le_bytes(sequence.try_into().expect("eight bytes"));
         (sequence, u64::from_le_bytes(at.try_into().expect("eight bytes")))

@@ -154,7 +154,7 @@ unsafe impl Publication for Single {
         // A compare-and-exchange is needed, because a plain store could overwrite a concurrent close.
         // Acquire: pairs with `refuse_next_claim`. If this clears the flag of a parked stage, the caller also
         // sees that the stage is waiting, and wakes it.
-        self.limit.fetch_update(Ordering::Acquire, Ordering::Relaxed, open).is_ok()
+        self.limit.try_update(Ordering::Acquire, Ordering::Relaxed, open).is_ok()
     }
 
     fn refuse_next_claim(&self) {
@@ -221,7 +221,7 @@ unsafe impl Publication for Single {
         // Release: pairs with `poll_slow`. Both modify the word, so either this sees the seal, or every
         // reader that seals sees the flag and the commit.
         let mark = |limit: i64| (limit & SEALED != SEALED).then_some(limit | IN_TIME);
-        !self.is_closed() || self.limit.fetch_update(Ordering::Release, Ordering::Relaxed, mark).is_ok()
+        !self.is_closed() || self.limit.try_update(Ordering::Release, Ordering::Relaxed, mark).is_ok()
     }
 
     fn halt(&self) {

@@ -47,5 +47,5 @@ pub(super) fn encode(value: &impl serde::Serialize) -> Vec<u8> {
 }
 
 fn append(value: &impl serde::Serialize, into: Vec<u8>) -> Vec<u8> {
-    postcard::to_extend(value, into).expect("memory is the only limit")
+    postcard::serialize_with_flavor(value, into).expect("memory is the only limit")
 }

@@ -1,17 +1,20 @@
 //! Upgrades a connection to a WebSocket, or relays the WebSocket to another server.
 
-use axum::extract::WebSocketUpgrade;
-use axum::extract::ws::rejection::WebSocketUpgradeRejection;
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::extract::FromRequestParts;
 use axum::http::header::{
     CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION, UPGRADE,
 };
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
-use axum::response::{IntoResponse, Response};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Request};
+use axum::response::Response;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::Error;
+use tokio_tungstenite::tungstenite::error::ProtocolError;
+use tokio_tungstenite::tungstenite::handshake::server::create_response_with_body;
 
 use super::connection::CONNECTION_BYTES;
 use super::problem::ApiError;
@@ -22,44 +25,40 @@ pub(super) const HEADERS: [HeaderName; 5] =
 
 pub(super) const VERSION: HeaderValue = HeaderValue::from_static("13");
 
-/// RFC 6455, section 4.2.1.
-const KEY_BYTES: usize = 16;
-
 const RELAY_BUFFER_BYTES: usize = 16 << 10;
 
 /// The memory of a relay: the connection to the other server, and a buffer for each direction.
 pub(super) const RELAY_BYTES: usize = CONNECTION_BYTES + 2 * RELAY_BUFFER_BYTES;
 
-/// Returns the response to a valid handshake with these headers.
-pub(super) fn switch_protocols(headers: &HeaderMap) -> Response {
-    let key = derive_accept_key(headers.get(SEC_WEBSOCKET_KEY).map_or(&[][..], HeaderValue::as_bytes));
-    let headers = [(CONNECTION, "upgrade"), (UPGRADE, "websocket"), (SEC_WEBSOCKET_ACCEPT, &key)];
-    (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
+/// What a WebSocket's handshake needs from a request, beside its headers.
+pub(crate) struct Handshake(Request<Option<OnUpgrade>>);
+
+impl<S: Sync> FromRequestParts<S> for Handshake {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        let mut request = Request::new(parts.extensions.remove());
+        (*request.method_mut(), *request.version_mut()) = (parts.method.clone(), parts.version);
+        Ok(Self(request))
+    }
 }
 
-/// Refuses an invalid handshake.
-pub(super) fn check(
-    handshake: &Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
-    headers: &HeaderMap,
-) -> Result<(), ApiError> {
-    if let Err(rejection) = handshake {
-        let help = if has_other_version(headers) {
-            "use version 13 of the protocol, which RFC 6455 defines"
-        } else {
-            "a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers"
+impl Handshake {
+    /// Returns the response that switches protocols, and the connection once it has been sent.
+    pub(super) fn accept(mut self, headers: &HeaderMap) -> Result<(Response, OnUpgrade), ApiError> {
+        self.0.headers_mut().clone_from(headers);
+        let error = match (create_response_with_body(&self.0, Body::empty), self.0.into_body()) {
+            (Ok(response), Some(upgrade)) => return Ok((response, upgrade)),
+            (Ok(_), None) => Error::Protocol(ProtocolError::WrongHttpVersion),
+            (Err(error), _) => error,
         };
-        return Err(
-            ApiError::bad_request(format!("cannot open a WebSocket: {}", rejection.body_text())).help(help)
-        );
+        let help = match error {
+            _ if has_other_version(headers) => "use version 13 of the protocol, which RFC 6455 defines",
+            Error::Protocol(ProtocolError::InvalidSecWebSocketKey) => "send 16 random bytes in base64",
+            _ => "a proxy must use HTTP/1.1, and forward the Upgrade and Connection headers",
+        };
+        Err(ApiError::bad_request(format!("cannot open a WebSocket: {error}")).help(help))
     }
-    // axum checks only that the key is present. RFC 6455 also requires it to be 16 bytes in base64.
-    let key = headers.get(SEC_WEBSOCKET_KEY).and_then(|key| STANDARD.decode(key).ok());
-    let is_key_valid = key.is_some_and(|key| key.len() == KEY_BYTES);
-    if !is_key_valid {
-        return Err(ApiError::bad_request("cannot open a WebSocket: `Sec-WebSocket-Key` is invalid")
-            .help(format!("send {KEY_BYTES} random bytes in base64")));
-    }
-    Ok(())
 }
 
 /// Whether a request asks for a WebSocket version other than [`VERSION`]. The response that rejects it must

@@ -100,5 +100,5 @@ fn check_input<D: Declaration>(
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::new()).expect("memory is the only limit")
+    postcard::to_vec(value).expect("memory is the only limit")
 }

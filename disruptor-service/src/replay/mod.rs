@@ -257,7 +257,6 @@ impl<D: Declaration> Replay<D> {
 
     /// Prints the state at this sequence or, for `None`, the result of [`verify`](Self::verify). Returns the
     /// program's exit code: 1 for a difference or a failure, and 2 if the log can't be read.
-    #[must_use]
     pub fn print(&self, state_at: Option<Sequence>) -> ExitCode {
         let printed = match state_at {
             Some(sequence) => self.print_state(sequence),

@@ -85,7 +85,7 @@ fn describe<T: Value + Serialize + DeserializeOwned>(format: Format) -> Type {
             let value = T::draw(random);
             let bytes = match format {
                 Format::Json => serde_json::to_vec(&value).ok()?,
-                Format::Binary => postcard::to_stdvec(&value).ok()?,
+                Format::Binary => postcard::to_vec(&value).ok()?,
             };
             // A service stores no value that doesn't read back.
             (read::<T>(format, &bytes)?.meaning() == value.meaning()).then(|| (bytes, value.meaning()))

@@ -82,7 +82,7 @@ impl Opening {
         }
         let opening = migrate(directory, &stream)
             .map_err(|error| format!("can't migrate {}: {error}", stream.display()))?;
-        files::replace(&path, &postcard::to_extend(&opening, vec![FORMAT])?)?;
+        files::replace(&path, &postcard::serialize_with_flavor(&opening, vec![FORMAT])?)?;
         Ok(opening)
     }
 }

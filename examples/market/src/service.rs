@@ -77,9 +77,9 @@ pub fn on_session(matching: &mut Matching, event: SessionEvent, context: &mut Co
 impl State for Matching {
     fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
         match &self.accounts.owners {
-            owners if owners.is_empty() => postcard::to_io(&(SNAPSHOT_FORMAT, self), into)?,
-            owners => postcard::to_io(&(SNAPSHOT_FORMAT_WITH_OWNERS, self, owners), into)?,
-        };
+            owners if owners.is_empty() => postcard::to_extend(&(SNAPSHOT_FORMAT, self), into)?,
+            owners => postcard::to_extend(&(SNAPSHOT_FORMAT_WITH_OWNERS, self, owners), into)?,
+        }
         Ok(())
     }
 

@@ -56,7 +56,6 @@ enum Task {
 }
 
 /// Runs the command that the arguments select.
-#[must_use]
 pub fn main() -> ExitCode {
     match run(Arguments::parse()) {
         Ok(true) => ExitCode::SUCCESS,

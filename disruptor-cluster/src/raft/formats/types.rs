@@ -383,5 +383,5 @@ pub(crate) struct Applied {
 
 /// Appends the postcard encoding of `value` to `into`, and returns that buffer.
 pub(crate) fn encode(value: &impl Serialize, into: Vec<u8>) -> Vec<u8> {
-    postcard::to_extend(value, into).expect("memory is the only limit")
+    postcard::serialize_with_flavor(value, into).expect("memory is the only limit")
 }

@@ -110,7 +110,7 @@ impl Link {
         &self,
         request: Bytes,
         world: &(dyn World + 'static),
-    ) -> postcard::Result<Request> {
+    ) -> Result<Request, postcard::DeserializerError<postcard::UnexpectedEnd, std::convert::Infallible>> {
         if request.len() >= LARGE_BYTES {
             // Hold the lock during the decoding, so that no later Raft message overtakes this request.
             let _turn = self.raft_order.lock().await;

@@ -1,9 +1,11 @@
 //! Writes the same bytes as `postcard::Serializer`, and notices the parts that a value leaves out.
 //! Reading back misses those, because the later bytes may move up and form another valid value.
 
+use std::convert::Infallible;
 use std::fmt::Display;
 
 use disruptor_runtime::BoxError;
+use postcard::SerializerError;
 use postcard::ser_flavors::Flavor;
 use serde::ser::{self, Serialize};
 
@@ -13,7 +15,7 @@ use crate::encode::Encoder;
 /// that `skip_serializing_if` has left out an unnamed field.
 #[inline]
 pub(super) fn write<T: Serialize + ?Sized>(value: &T, into: &mut Encoder<'_>) -> Result<u64, BoxError> {
-    let mut strict = Strict(postcard::Serializer { output: Output(into) }, 0);
+    let mut strict = Strict(postcard::Serializer::from_flavor(Output(into)), 0);
     value.serialize(&mut strict)?;
     Ok(strict.1)
 }
@@ -22,20 +24,22 @@ struct Output<'a, 'b>(&'a mut Encoder<'b>);
 
 impl Flavor for Output<'_, '_> {
     type Output = ();
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
         self.0.put(&[byte]);
         Ok(())
     }
 
     #[inline]
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
         self.0.put(bytes);
         Ok(())
     }
 
-    fn finalize(self) -> postcard::Result<()> {
+    fn finalize(self) -> Result<(), Infallible> {
         Ok(())
     }
 }
@@ -43,27 +47,19 @@ impl Flavor for Output<'_, '_> {
 /// Why a value was rejected. Boxed, so that a `Result` has the size of a pointer.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Refused(Box<Reason>);
+struct Refused(Box<BoxError>);
 
-#[derive(Debug, thiserror::Error)]
-enum Reason {
-    #[error(transparent)]
-    Postcard(postcard::Error),
-    #[error("{0}")]
-    Text(String),
-}
-
-impl From<postcard::Error> for Refused {
+impl<P, F> From<SerializerError<P, F>> for Refused {
     #[cold]
-    fn from(error: postcard::Error) -> Self {
-        Self(Reason::Postcard(error).into())
+    fn from(error: SerializerError<P, F>) -> Self {
+        refused(error)
     }
 }
 
 impl ser::Error for Refused {
     #[cold]
     fn custom<T: Display>(message: T) -> Self {
-        Self(Reason::Text(message.to_string()).into())
+        Self(Box::new(message.to_string().into()))
     }
 }
 

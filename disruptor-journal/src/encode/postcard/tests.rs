@@ -21,7 +21,7 @@ fn refusal<T: Serialize + DeserializeOwned + Debug>(value: &T) -> String {
 
 fn survives<T: Serialize + DeserializeOwned + Debug>(value: &T) {
     check_postcard(value).unwrap_or_else(|error| panic!("{value:?}: {error}"));
-    let expected = ::postcard::to_stdvec(value).expect("postcard takes it");
+    let expected = ::postcard::to_vec(value).expect("postcard takes it");
     assert_eq!(encode(value), Ok(expected), "{value:?}");
 }
 

@@ -175,7 +175,7 @@ fn save_if_changed<T: Serialize + PartialEq>(
     new: Vec<T>,
 ) -> Result<(), BoxError> {
     if new != *last {
-        log.save_note(note, &postcard::to_extend(&new, vec![FORMAT])?)?;
+        log.save_note(note, &postcard::serialize_with_flavor(&new, vec![FORMAT])?)?;
         *last = new;
     }
     Ok(())

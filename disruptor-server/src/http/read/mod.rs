@@ -12,14 +12,12 @@ use std::ops::ControlFlow;
 
 use axum::Extension;
 use axum::body::{Body, Bytes};
-use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::extract::{State, WebSocketUpgrade};
+use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, SEC_WEBSOCKET_KEY, VARY};
 use axum::http::{HeaderMap, Request, Uri};
 use axum::response::{IntoResponse, Response};
 use disruptor_engine::{Sequence, Start};
 use futures_util::{StreamExt, stream};
-use hyper::upgrade::OnUpgrade;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -161,15 +159,12 @@ pub(super) async fn read(
     Extension(connection): Extension<Connection>,
     uri: Uri,
     headers: HeaderMap,
-    on_upgrade: Option<Extension<OnUpgrade>>,
-    handshake: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    handshake: super::upgrade::Handshake,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     // A request with this header asks for a WebSocket. Refuse it if its handshake is invalid.
-    if headers.contains_key(SEC_WEBSOCKET_KEY) {
-        super::upgrade::check(&handshake, &headers)?;
-    }
-    let is_websocket = handshake.is_ok();
+    let accepted = headers.contains_key(SEC_WEBSOCKET_KEY).then(|| handshake.accept(&headers)).transpose()?;
+    let is_websocket = accepted.is_some();
     // `frame` is the text around each event. A WebSocket needs none, because each event is its own message.
     let frame = if is_websocket { Frame::Nothing } else { choose_frame(&headers, &query) };
     if let Some(stage) = &query.after {
@@ -196,8 +191,9 @@ pub(super) async fn read(
     let consumer = open_consumer(&hosted, &query, beginning.sequence)?;
     let plan = ReadPlan::new(&hosted, &query, frame, beginning);
     let reading = plan.reading(&app, consumer, &connection, caller);
-    if let (Ok(_), Some(Extension(upgrade))) = (handshake, on_upgrade) {
-        return Ok(socket::accept(&headers, upgrade, reading));
+    if let Some((response, upgrade)) = accepted {
+        socket::spawn(upgrade, reading);
+        return Ok(response);
     }
 
     if plan.follows {

@@ -4,8 +4,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::http::HeaderMap;
-use axum::response::Response;
 use futures_util::SinkExt;
 use futures_util::stream::{SplitSink, SplitStream, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
@@ -17,7 +15,6 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, O
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 
 use super::reading::{End, Reading, Step};
-use crate::http::upgrade::switch_protocols;
 
 type WebSocket = WebSocketStream<TokioIo<Upgraded>>;
 
@@ -34,9 +31,8 @@ const GONE_CODE: u16 = 4410;
 /// How long a client has to receive the close frame and confirm it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns the response to a valid handshake, and starts the task that sends the events. This doesn't use
-/// axum's WebSocket type, which can't send fragments.
-pub(super) fn accept(headers: &HeaderMap, upgrade: OnUpgrade, reading: Reading) -> Response {
+/// Starts the task that sends the events.
+pub(super) fn spawn(upgrade: OnUpgrade, reading: Reading) {
     // Keep the buffers small, because every connection has its own. Small ones suffice: the client's messages
     // are ignored, and a large event is sent in fragments.
     let config = WebSocketConfig::default()
@@ -51,7 +47,6 @@ pub(super) fn accept(headers: &HeaderMap, upgrade: OnUpgrade, reading: Reading) 
         serve(WebSocket::from_raw_socket(TokioIo::new(stream), Role::Server, Some(config)).await, reading)
             .await;
     });
-    switch_protocols(headers)
 }
 
 /// Sends each event as a message, until reading ends or the client closes the connection.

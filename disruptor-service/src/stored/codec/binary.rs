@@ -5,11 +5,12 @@
 
 use std::any::type_name;
 use std::cell::Cell;
-use std::io::Write;
+use std::convert::Infallible;
+use std::io::{self, Write};
 
 use disruptor_journal::{BoxError, Encode, EncodeBuffer};
 use postcard::de_flavors::{Flavor, Slice};
-use postcard::{Deserializer, Error};
+use postcard::{DecodeError, Deserializer, DeserializerError, SerializerError, UnexpectedEnd, ser_flavors};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -116,7 +117,9 @@ fn last_unchecked_type_when_encoding(value: &impl Encode) -> &'static str {
 fn read_with<T>(
     bytes: &[u8],
     max_stack_bytes: usize,
-    read: impl for<'a> FnOnce(&mut Deserializer<'a, Shallow<'a>>) -> postcard::Result<T>,
+    read: impl for<'a> FnOnce(
+        &mut Deserializer<'a, Shallow<'a>>,
+    ) -> Result<T, DeserializerError<UnexpectedEnd, Infallible>>,
 ) -> Result<T, BoxError> {
     // `Shallow` supplies the bytes. At the stack's limit, it sets this flag and ends the input.
     let mut is_too_deep = false;
@@ -129,7 +132,12 @@ fn read_with<T>(
     if is_too_deep {
         return Err(Refusal::TooDeep.into());
     }
-    let value = value?;
+    let value = value.map_err(|error| match error {
+        DeserializerError::Decode(DecodeError::Pop(_)) => {
+            BoxError::from("the bytes end before the value does")
+        }
+        error => error.into(),
+    })?;
     if unread_bytes > 0 {
         return Err(format!("{unread_bytes} bytes follow the value").into());
     }
@@ -140,8 +148,8 @@ impl Format for Binary {
     const IS_HUMAN_READABLE: bool = false;
 
     fn write<T: Serialize>(value: &T, into: impl Write) -> Result<(), BoxError> {
-        postcard::to_io(value, into).map(drop).map_err(|error| match error {
-            Error::SerializeSeqLengthUnknown => {
+        postcard::serialize_with_flavor(value, Written(into)).map_err(|error| match error {
+            SerializerError::SeqLengthUnknown => {
                 format!("a map or sequence has no known length: {FIX}").into()
             }
             error => error.into(),
@@ -169,6 +177,28 @@ impl Format for Binary {
     }
 }
 
+struct Written<W>(W);
+
+impl<W: Write> ser_flavors::Flavor for Written<W> {
+    type Output = ();
+    type PushError = io::Error;
+    type FinalizeError = Infallible;
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> io::Result<()> {
+        self.0.write_all(&[byte])
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.0.write_all(bytes)
+    }
+
+    fn finalize(self) -> Result<(), Infallible> {
+        Ok(())
+    }
+}
+
 /// Ends the input before deeply nested bytes overflow the stack, because postcard has no depth limit. Every
 /// level of a recursive type pops a byte: a variant, a length or an option's tag.
 struct Shallow<'a> {
@@ -181,17 +211,18 @@ struct Shallow<'a> {
 
 impl<'a> Flavor<'a> for Shallow<'a> {
     type Remainder = &'a [u8];
-    type Source = &'a [u8];
+    type PopError = UnexpectedEnd;
+    type FinalizeError = Infallible;
 
     #[inline]
-    fn pop(&mut self) -> postcard::Result<u8> {
+    fn pop(&mut self) -> Result<u8, UnexpectedEnd> {
         // The address of a local variable shows how far the stack has grown since the first byte.
         let local = 0_u8;
         let here = (&raw const local).addr();
         let base = *self.base.get_or_insert(here);
         if base.abs_diff(here) > self.max_stack_bytes {
             *self.is_too_deep = true;
-            return Err(Error::DeserializeUnexpectedEnd);
+            return Err(UnexpectedEnd);
         }
         self.bytes.pop()
     }
@@ -202,11 +233,11 @@ impl<'a> Flavor<'a> for Shallow<'a> {
     }
 
     #[inline]
-    fn try_take_n(&mut self, count: usize) -> postcard::Result<&'a [u8]> {
+    fn try_take_n(&mut self, count: usize) -> Result<&'a [u8], UnexpectedEnd> {
         self.bytes.try_take_n(count)
     }
 
-    fn finalize(self) -> postcard::Result<&'a [u8]> {
+    fn finalize(self) -> Result<&'a [u8], Infallible> {
         self.bytes.finalize()
     }
 }

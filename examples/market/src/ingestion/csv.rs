@@ -38,7 +38,7 @@ fn parse(text: &str) -> Result<Vec<Command>, String> {
     // Some spreadsheets declare their separator in the first line.
     let text = text.strip_prefix("sep=").and_then(|rest| Some(rest.split_once('\n')?.1)).unwrap_or(text);
     let first = text.lines().next().unwrap_or_default();
-    let separator = [b';', b'\t', b','].into_iter().max_by_key(|separator| {
+    let separator = b";\t,".iter().copied().max_by_key(|separator| {
         // Ties go to the last candidate, so a file with one column counts as comma-separated.
         first.bytes().filter(|byte| byte == separator).count()
     });

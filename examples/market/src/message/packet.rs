@@ -26,7 +26,7 @@ pub fn marshal(command: &Command, packet: &mut Vec<u8>) {
         }
         Command::Cancel { id, account } => put(packet, CANCEL, account, [id]),
         Command::Move { id, account, price } => put(packet, MOVE, account, [id, price]),
-        _ => drop(postcard::to_io(command, packet).expect("every command can be encoded")),
+        _ => postcard::to_extend(command, packet).expect("every command can be encoded"),
     }
 }
 
@@ -91,20 +91,20 @@ fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
 /// The replies to the commands of a packet, in the order of the commands. A single reply needs no
 /// allocation.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Replies(pub SmallVec<[Reply; 1]>);
+pub struct Replies(pub SmallVec<Reply, 1>);
 
 /// A derived implementation would copy the replies one by one, and would free a slot's buffer when the
 /// service resets the slot.
 impl Clone for Replies {
     #[inline]
     fn clone(&self) -> Self {
-        Self(SmallVec::from_slice(&self.0))
+        Self(SmallVec::from(&self.0[..]))
     }
 
     #[inline]
     fn clone_from(&mut self, source: &Self) {
         self.0.clear();
-        self.0.extend_from_slice(&source.0);
+        self.0.extend_from_slice_copy(&source.0);
     }
 }
 

@@ -50,7 +50,7 @@ fn the_data_of_the_released_exchange_continues() {
 fn append(directory: &Path, messages: &[(Released, Option<&str>)]) {
     let stream = Stream::open(directory.join("stream")).expect("opened");
     for (message, id) in messages {
-        let bytes = postcard::to_stdvec(message).expect("encoded");
+        let bytes = postcard::to_vec(message).expect("encoded");
         let message = id.iter().fold(Message::new(&bytes), |message, id| message.id(id));
         stream.publisher().publish(message).expect("published").wait().expect("committed");
     }

@@ -28,8 +28,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Extension;
-use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::extract::{State, WebSocketUpgrade};
+use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use disruptor_api::Code;
@@ -37,7 +36,6 @@ use disruptor_api::wire::{self, Frame};
 use disruptor_engine::memory::{Account, Use};
 use disruptor_service::__private::Hello;
 use disruptor_service::CallError;
-use hyper::upgrade::OnUpgrade;
 use sha2::{Digest, Sha256};
 
 use super::failure::to_http_error;
@@ -148,7 +146,6 @@ fn reused_number(sequence: i64) -> ApiError {
     params(("pipeline" = String, Path, description = "The name of the service")),
     responses((status = 101, description = "The connection is now a WebSocket"), OtherResponses),
 )]
-#[expect(clippy::too_many_arguments, reason = "they are extractors")]
 pub(in crate::http) async fn connect(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
@@ -156,13 +153,11 @@ pub(in crate::http) async fn connect(
     Extension(connection): Extension<Connection>,
     access: Access,
     headers: HeaderMap,
-    on_upgrade: Option<Extension<OnUpgrade>>,
-    handshake: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
+    handshake: upgrade::Handshake,
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     let service = service_of(&hosted)?;
-    upgrade::check(&handshake, &headers)?;
-    let Extension(on_upgrade) = on_upgrade.expect("a valid handshake can be upgraded");
+    let (response, on_upgrade) = handshake.accept(&headers)?;
     // The memory for the connection's requests counts against the budgets of the pipeline and of the client.
     let account = app.memory.account(&pipeline).with_client(caller.address);
     // The fixed memory that every socket needs counts against the client, but not against the pipeline.
@@ -189,7 +184,7 @@ pub(in crate::http) async fn connect(
         }
         socket.close(end).await;
     });
-    Ok(upgrade::switch_protocols(&headers))
+    Ok(response)
 }
 
 /// Returns the size of the largest request that both the settings and the memory budget allow.
