@@ -9,11 +9,8 @@ use std::process::{Command, Output, Stdio};
 use common::{append, events, read, segments, small};
 
 fn run(directory: &Path, arguments: &[&str], input: &str) -> Output {
-    // Cargo runs tests from target/PROFILE/deps.
-    let test = std::env::current_exe().expect("this test's path");
-    let example = test.ancestors().nth(2).expect("target/PROFILE").join("examples/journal");
     let (command, rest) = arguments.split_first().expect("a command");
-    let mut child = Command::new(example)
+    let mut child = Command::new(testkit::example("journal"))
         .arg(command)
         .arg(directory)
         .args(rest)

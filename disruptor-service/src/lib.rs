@@ -80,11 +80,11 @@ pub use setup::connect::Channels;
 pub use setup::reshard::Workers;
 pub use simulation::Simulation;
 pub use snapshot::{first_output, first_output_for};
+pub use stored::contract::Input;
 pub use stored::contract::StoredSchema;
 #[doc(hidden)]
 pub use stored::decisions::last_acceptance;
 pub use stored::entry::is_internal;
-pub use stored::message::Input;
 
 // The expansion of a named pipeline finds this in the crate whose macro was called.
 #[doc(hidden)]

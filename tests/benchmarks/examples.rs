@@ -4,10 +4,7 @@ use std::process::Command;
 
 /// Runs an example and returns its output.
 fn output(example: &str) -> String {
-    // Cargo runs tests from target/PROFILE/deps.
-    let test = std::env::current_exe().expect("this test's path");
-    let path = test.ancestors().nth(2).expect("target/PROFILE").join("examples").join(example);
-    assert!(path.exists(), "{} is missing: run `cargo build --examples`", path.display());
+    let path = testkit::example(example);
     let ran = testkit::within(example, move || Command::new(path).output().expect("it starts"));
     assert!(ran.status.success(), "{ran:?}");
     String::from_utf8(ran.stdout).expect("UTF-8")

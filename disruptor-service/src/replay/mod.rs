@@ -32,6 +32,7 @@ use crate::run::checks::{check_forced_skip, effect_that_acted_on, is_handled_in_
 use crate::run::shared::Shared;
 use crate::snapshot::{Snapshot, WorkerState};
 use crate::stages::machine::{Machine, show, show_all};
+use crate::stored::answered::Answered;
 use crate::stored::decisions::Decisions;
 use crate::stored::limits::Limits;
 use crate::stored::manifest::Manifest;
@@ -415,6 +416,7 @@ impl<D: Declaration> Replay<D> {
             replays_from: manifest.replays_from,
             build: self.shared.build.id,
             outputs: &self.outputs,
+            answered: Answered::load(&self.log).filter(|it| it.to > stored.decisions.accepted_below),
         };
         let (mut report, divergence) = pass.verify(compared)?;
         if let Some(divergence) = divergence {

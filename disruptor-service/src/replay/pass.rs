@@ -16,6 +16,7 @@ use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::stamp::Stamp;
 use crate::stages::machine::{Machine, Results};
+use crate::stored::answered::Answered;
 use crate::stored::entry::{Entry, SnapshotHash};
 use crate::stored::hashes::{Hashes, SnapshotHashes};
 
@@ -38,6 +39,7 @@ pub(super) struct Compared<'a> {
     pub(super) build: u32,
     /// The directory of the output stream.
     pub(super) outputs: &'a Path,
+    pub(super) answered: Option<Answered>,
 }
 
 /// An entry that the machine has just applied.
@@ -218,8 +220,15 @@ impl<D: Declaration> Pass<D> {
         compared: Compared<'_>,
     ) -> Result<(Verification, Option<Failure>), Failure> {
         let mut verifier = Verifier::new(self.machine.next_sequence(), compared);
+        let mut other_answer = None;
         while let Some(Stepped { sequence, entry, results, machine }) = self.step()? {
             verifier.add(sequence, entry, results, &machine.schedule_changes);
+            if let Some(it) =
+                compared.answered.filter(|it| (it.to, it.time) == (sequence + 1, machine.time()))
+            {
+                // The log's hashes and the outputs locate a difference more exactly, so this comes last.
+                other_answer = verifier.hashes.verify_answered(it).err().map(|failure| failure.at(it.from));
+            }
             let is_accepted = sequence < compared.accepted_below;
             match verifier.compare(sequence, entry, machine) {
                 Finding::Nothing => {}
@@ -233,7 +242,7 @@ impl<D: Declaration> Pass<D> {
         // The log has no hashes for its last entries, so those entries are still in `unverified`. Compare
         // their outputs with the output stream instead, unless a divergence would be accepted anyway.
         let unaccepted = verifier.unverified.split_off(&compared.accepted_below);
-        Ok((report, differing_outputs(&unaccepted, compared.outputs)))
+        Ok((report, differing_outputs(&unaccepted, compared.outputs).or(other_answer)))
     }
 
     /// Describes a divergence, with the input and the results of the entry at which it was found. `stream` is

@@ -113,7 +113,7 @@ pub(super) fn is_hashed(log: &Stream, sequence: Sequence) -> Result<bool, Failur
 
 /// Returns how far this server has answered, unless the log has become shorter than that.
 fn answered_in(log: &Stream) -> Option<Answered> {
-    Answered::load(log).filter(|answered| answered.to <= log.next_sequence())
+    Answered::load(log.directory()).filter(|answered| answered.to <= log.next_sequence())
 }
 
 /// Whether another server may have answered a call of which the log has no hash, with another result. The

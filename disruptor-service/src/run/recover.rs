@@ -246,7 +246,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             judge(D::STAGES, &shared.config, found, leads)?;
 
         let builds = Builds::load(log)?;
-        let answered = Answered::load(log);
+        let answered = Answered::load(log.directory());
         check_answers_are_known(log, shared.build.program, &builds, answered, &decisions)?;
         // The log's hashes locate a difference more exactly.
         let answered = match answered {

@@ -43,10 +43,12 @@ pub(super) enum SecondProcess {
     AlreadyChecked,
 }
 
-/// Returns the name of the test that this thread runs. Cargo builds tests into `deps`, and Rust's test
-/// harness names each thread after its test.
+/// Returns the name of the test that this thread runs. Cargo ends a test program's name with a hash, and
+/// Rust's test harness names each thread after its test.
 fn test_name() -> Option<String> {
-    let is_test = env::current_exe().ok()?.parent()?.ends_with("deps");
+    let program = env::current_exe().ok()?;
+    let (_, hash) = program.file_name()?.to_str()?.rsplit_once('-')?;
+    let is_test = hash.len() == 16 && u64::from_str_radix(hash, 16).is_ok();
     match thread::current().name() {
         Some(name) if is_test && name != "main" => Some(name.to_owned()),
         _ => None,

@@ -7,7 +7,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use disruptor_engine::Stream;
@@ -40,8 +40,8 @@ pub(crate) struct Answered {
 
 impl Answered {
     /// Returns `None` if this server has never led on this log, or if the file is damaged.
-    pub(crate) fn load(log: &Stream) -> Option<Self> {
-        let bytes = fs::read(log.directory().join(FILE)).ok()?;
+    pub(crate) fn load(log: &Path) -> Option<Self> {
+        let bytes = fs::read(log.join(FILE)).ok()?;
         let (record, checksum) = bytes.split_last_chunk()?;
         let mut fields = Fields(record);
         let is_complete = [FINAL, *BOOT].contains(&fields.u64()?);

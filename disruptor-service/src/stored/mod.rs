@@ -4,7 +4,6 @@
 //! |---|---|
 //! | `codec` | inputs, replies, outputs and states, and the check that a value reads back the same |
 //! | `contract` | the shapes of the types, and whether a build can read the stored ones |
-//! | `message` | an input that keeps messages apart from calls |
 //! | `entry`, `cursor`, `source` | the entries of the log, a place in it, and how to read it |
 //! | `cause`, `position` | what names an output or a follow-up call, and a place in a channel |
 //! | `outputs`, `limits` | the output stream, and the sizes that both streams allow |
@@ -24,7 +23,6 @@ pub(crate) mod entry;
 pub(crate) mod hashes;
 pub(crate) mod limits;
 pub(crate) mod manifest;
-pub(crate) mod message;
 pub(crate) mod outputs;
 pub(crate) mod position;
 pub(crate) mod replies;

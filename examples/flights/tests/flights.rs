@@ -39,11 +39,7 @@ struct Ran {
 
 /// Runs the example with `directory` as its working and its temporary directory.
 fn run(directory: &TempDir, arguments: &[&str]) -> Ran {
-    // Tests run from target/PROFILE/deps.
-    let test = std::env::current_exe().expect("this test's path");
-    let path = test.ancestors().nth(2).expect("target/PROFILE").join("examples/flights");
-    assert!(path.exists(), "{} is missing: run `cargo build --example flights`", path.display());
-    let mut command = Command::new(path);
+    let mut command = Command::new(testkit::example("flights"));
     command.args(arguments).current_dir(directory).env("TMPDIR", directory.path());
     let Output { status, stdout, stderr } = within("flights", move || command.output().expect("it starts"));
     let text = |bytes| String::from_utf8(bytes).expect("UTF-8");

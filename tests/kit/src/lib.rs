@@ -27,6 +27,15 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
+/// Returns the path of an example that cargo has built with the running test.
+#[must_use]
+pub fn example(name: &str) -> std::path::PathBuf {
+    let test = std::env::current_exe().expect("this test's path");
+    let file = format!("{name}{}", std::env::consts::EXE_SUFFIX);
+    let found = test.ancestors().map(|it| it.join("examples").join(&file)).find(|it| it.is_file());
+    found.unwrap_or_else(|| panic!("the example is missing: run `cargo build --example {name}`"))
+}
+
 /// Returns true if this file, or one below this directory, contains the text.
 #[must_use]
 pub fn has_text(path: &std::path::Path, text: &str) -> bool {

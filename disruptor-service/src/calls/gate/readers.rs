@@ -8,8 +8,7 @@ use disruptor_shape::{Mismatch, Shape, ignored_field};
 use crate::base::declaration::Declaration;
 use crate::base::error::CallError;
 use crate::stored::codec::is_same_input;
-use crate::stored::contract::{Codec, INPUT, StoredType};
-use crate::stored::message::Input;
+use crate::stored::contract::{Codec, INPUT, Input, StoredType};
 
 pub(crate) struct Readers {
     own: StoredType,

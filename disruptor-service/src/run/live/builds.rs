@@ -103,7 +103,7 @@ impl<D: Declaration> Run<D> {
 /// After a leader has failed, records that the log has the hashes of all its answers, so that a build with a
 /// fix may take over.
 pub(super) fn release_lead(log: &Stream) -> Result<(), Failure> {
-    let Some(Answered { from, to, .. }) = Answered::load(log) else { return Ok(()) };
+    let Some(Answered { from, to, .. }) = Answered::load(log.directory()) else { return Ok(()) };
     let (end, deadline) = (log.next_sequence(), Instant::now() + COMMIT_TIMEOUT);
     while log.committed() < end && Instant::now() < deadline {
         std::thread::sleep(STOP_POLL_INTERVAL);

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use disruptor_shape::{Breaks, Shape, ignored_field};
 use serde::{Deserialize, Serialize};
 
+use super::message::Input;
 use super::{Contract, StoredType};
-use crate::stored::message::Input;
 
 /// The name of the part for a stage's state is this prefix, followed by the stage.
 pub(crate) const STATE_PREFIX: &str = "state.";

@@ -3,19 +3,21 @@
 //! | module | contents |
 //! |---|---|
 //! | `types` | how one type is stored |
+//! | `message` | an input that keeps messages apart from calls |
 //! | `history` | the types of all builds, and whether a build can read all of them |
 
 mod history;
+mod message;
 mod types;
 
 use disruptor_journal::{BoxError, Decode};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 pub(crate) use history::{FieldCheck, History, INPUT, RAW_INPUT, REPLY, Rollback, STATE_PREFIX};
+pub use message::Input;
 pub use types::{Codec, CodecOf, OwnCodec, Shaped, StoredType};
 
 use crate::base::declaration::Declaration;
-use crate::stored::message::Input;
 
 /// Adds a type to a generator's definitions, and returns the schema that refers to it.
 pub type SchemaFn = fn(&mut SchemaGenerator) -> Schema;

@@ -7,7 +7,7 @@ use disruptor_shape::{Mismatch, Shape};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::contract::{Shaped, StoredType};
+use super::types::{Shaped, StoredType};
 
 /// Precedes a stored message. A call is stored as if its type were the whole input.
 const MESSAGE: &[u8] = b"@message ";
