@@ -87,7 +87,7 @@ pub use registry::{ConsumerInfo, HOLD_PREFIX, Outcome};
 pub use scrub::{Scrub, Scrubbed};
 pub use stream::{Condition, Position, Publisher, Receipt, Stream};
 #[doc(hidden)]
-pub use stream::{Cork, corked};
+pub use stream::{Cork, SteadyClock, corked};
 pub use supervise::{AgentState, Latency, ProcessUsage, Status as AgentStatus, ThreadUsage};
 pub use wait::WaitStrategy;
 pub use when_full::WhenFull;

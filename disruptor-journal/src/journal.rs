@@ -10,10 +10,11 @@ use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use disruptor_runtime::{BoxError, Sequence};
 
+use crate::clock::Now;
 use crate::encode::{Encode, Encoder};
 use crate::error::Error;
 use crate::follow::{Location, Tail};
@@ -57,6 +58,8 @@ pub struct Journal {
     pub(crate) turn: stage::Turn,
     shared_ring: Option<shared_ring::SharedRing>,
     expiry: Option<Expiry>,
+    /// The sequence of the event to which the last joined one is joined.
+    joined_with: Sequence,
     idle_expiry: Option<idle_expiry::IdleExpiry>,
     options: Options,
     /// `None` once the lock has moved to a [`Suspended`] journal.
@@ -193,12 +196,31 @@ impl Journal {
         let must_go = self.options.retention.is_exceeded_by(self.writer.segment_bytes())
             && events.end <= self.writer.shared().kept_from()
             && SegmentFactory::new(&self.options, &self.directory, self.journal).is_disk_full();
-        let now = SystemTime::now();
+        let now = Now::read().latest();
         let last_written = self.expiry.as_mut().and_then(|it| it.is_due(events, now));
         let last_written = last_written.or(must_go.then_some(now));
         self.writer.expire(last_written).map_err(|error| self.fails(error))?;
         // The caller decides by what is expirable now.
         if self.options.defers_retention { self.writer.helper().wait() } else { Ok(()) }
+    }
+
+    /// Says when the next event has happened, so that [`Retention::Age`] counts from then, and not from when it
+    /// is written. Call it for every event, or for none. It may end the batch, but doesn't part joined events.
+    ///
+    /// # Errors
+    /// The same as [`append`](Self::append).
+    #[inline]
+    pub fn date_next(&mut self, time: impl FnOnce() -> SystemTime) -> Result<(), Error> {
+        let Some(expiry) = &mut self.expiry else { return Ok(()) };
+        let begins_period = expiry.date(time(), self.writer.is_idle());
+        let newest = expiry.newest;
+        if begins_period && self.failed.is_none() && self.writer.next() != self.joined_with {
+            self.commit()?;
+            let last_written = (!self.writer.segment_events().is_empty()).then(|| Now::read().latest());
+            self.writer.expire(last_written).map_err(|error| self.fails(error))?;
+        }
+        self.writer.newest = newest;
+        Ok(())
     }
 
     /// Appends an event. If `end_of_batch` is true, the batch is written and synced. When the call returns,
@@ -242,6 +264,7 @@ impl Journal {
         self.writer.join();
         let appended = self.append_with(false, encode);
         self.writer.expect_last();
+        self.joined_with = self.writer.next();
         appended
     }
 
@@ -462,6 +485,7 @@ impl Locked {
         };
         let mut writer = Writer::new(&config, start, current, helper, shared)?;
         let last_written = expiry.as_ref().and_then(|it| it.last_written(&writer.segment_events()));
+        writer.newest = expiry.as_ref().and_then(|it| it.newest);
         writer.mark(Kind::Opened, last_written)?;
         // Before its first mark, a new journal has no frame with the sequence that the file would record.
         writer.shared().set_progress(progress);
@@ -481,6 +505,7 @@ impl Locked {
             turn: stage::Turn::default(),
             shared_ring: None,
             expiry,
+            joined_with: -1,
             idle_expiry: None,
             options,
             lock,
@@ -493,7 +518,7 @@ fn full(surveyed: &Surveyed) -> SealedSegment {
     let SegmentHead { id, size, made, .. } = surveyed.head;
     let written =
         storage::open_to_read(&surveyed.path).ok().and_then(|file| file.metadata().ok()?.modified().ok());
-    SealedSegment { id, size, end: surveyed.end, ended: written.unwrap_or(made).min(SystemTime::now()) }
+    SealedSegment { id, size, end: surveyed.end, ended: written.unwrap_or(made), seen: Instant::now() }
 }
 
 /// Creates a directory and its missing parents for their owner only, and syncs each new directory entry before

@@ -52,9 +52,10 @@ compile_error!("disruptor-journal needs Unix, and so do the crates that use it. 
 
 #[cfg(unix)]
 mod buffer;
+#[cfg(unix)]
+mod clock;
 #[cfg(all(unix, feature = "command"))]
 pub mod command;
-#[cfg(unix)]
 mod encode;
 #[cfg(unix)]
 mod error;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_runtime::Sequence;
 
+use crate::clock::Now;
 use crate::storage::BLOCK;
 
 /// How much of a journal is kept. Retention removes whole segments, oldest first, but never the current
@@ -42,8 +43,17 @@ pub(crate) struct SealedSegment {
     pub(crate) size: u64,
     /// The sequence after its last event.
     pub(crate) end: Sequence,
-    /// When the last event was written, or a little later.
+    /// The time of its newest event, or a little later.
     pub(crate) ended: SystemTime,
+    /// When this process first saw it sealed. It is at least that old, whatever the clock says.
+    pub(crate) seen: Instant,
+}
+
+impl SealedSegment {
+    /// Returns how long the segment is still kept, or `None` if it has expired.
+    fn time_left(&self, age: Duration, now: SystemTime) -> Option<Duration> {
+        age.checked_sub(now.duration_since(self.ended).unwrap_or_default().max(self.seen.elapsed()))
+    }
 }
 
 /// Decides when the current segment is sealed early, so that its events can expire.
@@ -56,6 +66,12 @@ pub(crate) struct Expiry {
     noticed: (SystemTime, SystemTime),
     /// When a stage last applied the retention after a batch.
     last_turn: Option<Instant>,
+    /// The latest time of an event, if events are [dated](crate::Journal::date_next).
+    pub(crate) newest: Option<SystemTime>,
+    /// Dated events from this time on belong in another segment.
+    period_end: Option<SystemTime>,
+    /// While the clock is set back, the events that it has dated count as at least this new.
+    earliest_date: SystemTime,
 }
 
 impl Expiry {
@@ -66,7 +82,15 @@ impl Expiry {
         // We don't know when the segment's first event was written. Assume the earliest possible time, so
         // that restarts don't delay the segment's expiry.
         let noticed = (SystemTime::UNIX_EPOCH, current.ended);
-        Some(Self { age, events: first..current.end, noticed, last_turn: None })
+        Some(Self {
+            age,
+            events: first..current.end,
+            noticed,
+            last_turn: None,
+            newest: None,
+            period_end: None,
+            earliest_date: SystemTime::UNIX_EPOCH,
+        })
     }
 
     pub(crate) fn turn_interval(&self) -> Duration {
@@ -82,6 +106,35 @@ impl Expiry {
         is_due
     }
 
+    /// Notes the time of the next event. Returns true if that event belongs in another segment than the
+    /// previous one, because the older events would otherwise have to wait for its expiry.
+    #[inline]
+    pub(crate) fn date(&mut self, time: SystemTime, begins_batch: bool) -> bool {
+        if begins_batch {
+            let now = Now::read();
+            self.earliest_date =
+                if now.system < now.latest() { now.latest() } else { SystemTime::UNIX_EPOCH };
+        }
+        let time = time.max(self.earliest_date);
+        // The events that the journal was opened with have the time of their file.
+        let undated = || if self.events.is_empty() { time } else { self.noticed.1 };
+        self.newest = Some(self.newest.unwrap_or_else(undated).max(time));
+        if self.period_end.is_some_and(|end| time < end) {
+            return false;
+        }
+        // Expired events share a segment, and so do those from the future. That bounds the segments' number.
+        let (now, quarter) = (Now::read().latest(), self.age / 4);
+        let expired = now.checked_sub(self.age).unwrap_or(SystemTime::UNIX_EPOCH);
+        let end = time.min(now).checked_add(quarter).map(|end| end.max(expired));
+        std::mem::replace(&mut self.period_end, end).is_some() && time <= now
+    }
+
+    /// Returns when the current segment must be sealed, if it has events.
+    fn seal_due(&self) -> Option<SystemTime> {
+        let by_arrival = self.noticed.0.checked_add(self.age / 4);
+        by_arrival.into_iter().chain(self.period_end).min().filter(|_| !self.events.is_empty())
+    }
+
     /// Checks the events of the current segment. If it is time to seal the segment, returns when the last
     /// event was written, or a slightly later time.
     pub(crate) fn is_due(&mut self, events: Range<Sequence>, now: SystemTime) -> Option<SystemTime> {
@@ -91,8 +144,8 @@ impl Expiry {
             self.noticed.1 = now;
         }
         self.events = events;
-        let is_old = now.duration_since(self.noticed.0).is_ok_and(|age| age >= self.age / 4);
-        (is_old && !self.events.is_empty()).then_some(self.noticed.1)
+        let was_clock_ahead = now < self.noticed.0;
+        self.seal_due().filter(|due| *due <= now || was_clock_ahead).map(|_| self.noticed.1)
     }
 
     /// Returns when the last event of the current segment was written, if these are still its events.
@@ -108,8 +161,10 @@ impl Expiry {
     /// Returns the next time at which retention must run, assuming that nothing more is written. That is
     /// either when the current segment must be sealed, or when the `oldest` segment expires.
     pub(crate) fn next_due(&self, oldest: Option<&SealedSegment>) -> Option<SystemTime> {
-        let sealed = self.noticed.0.checked_add(self.age / 4).filter(|_| !self.events.is_empty());
-        sealed.into_iter().chain(oldest.and_then(|oldest| oldest.ended.checked_add(self.age))).min()
+        let now = Now::read();
+        let until_sealed = self.seal_due().map(|due| due.duration_since(now.latest()).unwrap_or_default());
+        let until_expired = oldest.map(|it| it.time_left(self.age, now.earliest()).unwrap_or_default());
+        now.system.checked_add(until_sealed.into_iter().chain(until_expired).min()?.min(self.age))
     }
 }
 
@@ -154,10 +209,9 @@ impl Retention {
                 }
                 surplus
             }
-            Self::Age(most) => full
-                .iter()
-                .take_while(|segment| now.duration_since(segment.ended).is_ok_and(|age| age > most))
-                .count(),
+            Self::Age(most) => {
+                full.iter().take_while(|segment| segment.time_left(most, now).is_none()).count()
+            }
         }
     }
 }
@@ -176,6 +230,7 @@ mod tests {
                 size: 100,
                 end: id as Sequence * 10,
                 ended: begun + SECOND * id as u32,
+                seen: Instant::now(),
             })
             .collect()
     }
@@ -187,7 +242,7 @@ mod tests {
     #[test]
     fn a_segment_is_sealed_a_quarter_of_the_age_after_its_first_event() {
         let at = |seconds| SystemTime::UNIX_EPOCH + SECOND * seconds;
-        let opened = |end| SealedSegment { id: 1, size: 100, end, ended: at(50) };
+        let opened = |end| SealedSegment { id: 1, size: 100, end, ended: at(50), seen: Instant::now() };
         let mut expiry = Expiry::new(Retention::Age(SECOND * 40), &opened(5), 5).expect("events expire");
         assert_eq!(expiry.is_due(5..5, at(900)), None, "it has no event");
         assert_eq!(expiry.is_due(5..6, at(1_000)), None);
@@ -197,6 +252,23 @@ mod tests {
 
         let mut restarted = Expiry::new(Retention::Age(SECOND * 40), &opened(7), 5).expect("events expire");
         assert_eq!(restarted.is_due(5..7, at(51)), Some(at(50)));
+    }
+
+    #[test]
+    fn a_segment_from_a_clock_that_was_ahead_ages_at_the_normal_pace() {
+        let ahead = SealedSegment { ended: SystemTime::now() + SECOND * 86_400, ..full()[0] };
+        let surplus = |age| Retention::Age(age).surplus(&[ahead], 0, None, SystemTime::now());
+        std::thread::sleep(SECOND / 100);
+        assert_eq!((surplus(SECOND / 200), surplus(SECOND * 3_600)), (1, 0));
+    }
+
+    #[test]
+    fn events_of_any_times_begin_few_segments() {
+        let (now, hour) = (SystemTime::now(), SECOND * 3_600);
+        let opened = SealedSegment { end: 0, ..full()[0] };
+        let mut expiry = Expiry::new(Retention::Age(hour * 40), &opened, 0).expect("events expire");
+        let times = (0..2_000).map(|hours| now - hour * 1_000 + hour * hours);
+        assert_eq!(times.filter(|time| expiry.date(*time, false)).count(), 4);
     }
 
     #[test]

@@ -1,23 +1,29 @@
 //! Creates a stream from the parts of a backup.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use std::{fs, io};
 
-use disruptor_journal::Journal;
+use disruptor_journal::{Journal, Retention};
 use disruptor_runtime::Sequence;
 
 use super::Part;
 use crate::memory::Account;
 use crate::registry::{Consumers, NOTE_PREFIX};
-use crate::stream::append_event;
 use crate::stream::timer::Timers;
+use crate::stream::{append_event, time_of};
 use crate::{Error, dead, files, group};
+
+/// Younger events needn't be divided.
+const MIN_AGE: Duration = Duration::from_secs(1);
 
 /// Writes a new stream. The stream's directory appears only when [`finish`](Self::finish) succeeds.
 #[derive(Debug)]
 pub struct Restore {
     directory: PathBuf,
-    journal: Journal,
+    first: Sequence,
+    /// The first events create each of these.
+    journal: Option<Journal>,
     dead_letters: Option<Journal>,
     consumers: Consumers,
     timers: Timers,
@@ -36,10 +42,24 @@ impl Drop for Unfinished {
     }
 }
 
-fn create_journal(stream_directory: &Path, first: Sequence) -> Result<Journal, Error> {
+/// `oldest` is the first event, if there is one.
+fn create_journal(
+    stream_directory: &Path,
+    first: Sequence,
+    oldest: Option<&&[u8]>,
+) -> Result<Journal, Error> {
     files::create_directories(stream_directory).map_err(Error::io("create", stream_directory))?;
+    // This removes nothing, but divides the events by their times, so that any retention finds their ages.
+    let age = oldest.and_then(|event| time_of(event).elapsed().ok()).unwrap_or_default();
     let options = disruptor_journal::Options::new().start_small(true).first_sequence(first);
+    let options = options.retention(Retention::Age(age.max(MIN_AGE))).keep_from(0);
     Ok(options.open(stream_directory.join("journal"))?)
+}
+
+fn close(mut journal: Journal) -> Result<(), Error> {
+    // Only a sealed segment's file has the time of its events.
+    journal.apply_retention()?;
+    Ok(journal.close()?)
 }
 
 /// Appends stored events, and syncs them after the last one.
@@ -65,9 +85,11 @@ impl Restore {
         }
         // Build the stream in a temporary sibling directory, which `finish` renames.
         let unfinished = Unfinished(directory.with_extension(format!("unfinished-{:x}", fastrand::u64(..))));
+        files::create_directories(&unfinished.0).map_err(Error::io("create", &unfinished.0))?;
         let consumer_order = None;
         Ok(Self {
-            journal: create_journal(&unfinished.0, first)?,
+            first,
+            journal: None,
             dead_letters: None,
             consumers: Consumers::open(
                 &unfinished.0,
@@ -131,7 +153,7 @@ impl Restore {
     /// Returns the sequence of the next event.
     #[must_use]
     pub fn next_sequence(&self) -> Sequence {
-        self.journal.next_sequence()
+        self.journal.as_ref().map_or(self.first, Journal::next_sequence)
     }
 
     /// Appends events in their stored format, and syncs them.
@@ -143,7 +165,11 @@ impl Restore {
         for (sequence, event) in (self.next_sequence()..).zip(events) {
             self.timers.update_from_event(sequence, event);
         }
-        append_and_sync(&mut self.journal, events)
+        let journal = match &mut self.journal {
+            Some(journal) => journal,
+            none => none.insert(create_journal(&self.unfinished.0, self.first, events.first())?),
+        };
+        append_and_sync(journal, events)
     }
 
     /// Appends dead letters in their stored format, and syncs them.
@@ -153,11 +179,10 @@ impl Restore {
     pub fn append_dead_letters(&mut self, letters: &[&[u8]]) -> Result<(), Error> {
         let journal = match &mut self.dead_letters {
             Some(journal) => journal,
-            // The journal of dead letters is created on first use.
             no_journal => {
                 let directory = self.unfinished.0.join(dead::DIRECTORY);
                 let first_letter = 0;
-                no_journal.insert(create_journal(&directory, first_letter)?)
+                no_journal.insert(create_journal(&directory, first_letter, letters.first())?)
             }
         };
         append_and_sync(journal, letters)
@@ -170,11 +195,11 @@ impl Restore {
     pub fn finish(self) -> Result<(), Error> {
         // Save the pending timers, so that opening the stream doesn't have to search all events for them.
         // `commit` comes first, to record that the saved timers account for all events in the journal.
-        self.timers.commit(self.journal.next_sequence());
+        self.timers.commit(self.next_sequence());
         self.timers.save()?;
-        self.journal.close()?;
+        close(self.journal.map_or_else(|| create_journal(&self.unfinished.0, self.first, None), Ok)?)?;
         if let Some(dead_letters) = self.dead_letters {
-            dead_letters.close()?;
+            close(dead_letters)?;
         }
         files::rename(&self.unfinished.0, &self.directory).map_err(Error::io("create", &self.directory))
     }

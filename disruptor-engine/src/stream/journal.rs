@@ -1,10 +1,11 @@
 //! Opens a stream's journal with the stream's options, and appends stored events to it.
 
 use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use disruptor_journal::{Encoder, Journal, Suspended};
 
-use crate::{Error, Options};
+use crate::{Error, Event, Options};
 
 pub(crate) fn open_journal(options: &Options, directory: &Path) -> Result<Journal, Error> {
     Ok(journal_options(options).open(directory.join("journal"))?)
@@ -49,9 +50,16 @@ pub(crate) fn append_event(
     is_joined: bool,
     is_last: bool,
 ) -> Result<(), disruptor_journal::Error> {
+    journal.date_next(|| time_of(event))?;
     let encode = |into: &mut Encoder<'_>| {
         into.put(event);
         Ok(())
     };
     if is_joined { journal.append_joined_with(encode) } else { journal.append_with(is_last, encode) }
+}
+
+/// Returns the time of a stored event. A timer has none yet, so it counts as new.
+#[inline]
+pub(crate) fn time_of(event: &[u8]) -> SystemTime {
+    Event::time_of(event).map_or_else(SystemTime::now, |nanos| UNIX_EPOCH + Duration::from_nanos(nanos))
 }

@@ -2,13 +2,14 @@
 //!
 //! | job | modules |
 //! |---|---|
-//! | publishing | `publisher`, `ids`, `old_ids`, `condition`, `in_flight`, `inlet`, `receipt`, `waits` |
+//! | publishing | `publisher`, `ids`, `old_ids`, `condition`, `in_flight`, `inlet`, `receipt`, `waits`, `clock` |
 //! | the commit path | `commit`, `batch`, `queue`, `writer`, `write_ahead`, `window`, `signal` |
 //! | opening, failing and going idle | `state`, `journal`, `open`, `recovery`, `idle` |
 //! | what is stored beside the events | `notes`, `kept_ids`, `position`, `timer`, `lookup`, `retention` |
 //! | reports | `findings`, `latency` |
 
 pub(crate) mod batch;
+mod clock;
 mod commit;
 mod condition;
 mod findings;
@@ -49,9 +50,10 @@ use std::time::Instant;
 use disruptor_journal::Tail;
 use disruptor_runtime::Sequence;
 
+pub use clock::SteadyClock;
 pub use condition::Condition;
 pub(crate) use ids::Ids;
-pub(crate) use journal::append_event;
+pub(crate) use journal::{append_event, time_of};
 use notes::Notes;
 pub use position::Position;
 pub use publisher::Publisher;
@@ -151,6 +153,7 @@ pub(crate) struct StreamCore {
     has_lingered: waits::HasLingered,
     /// Whether the journal's thread polls briefly before it sleeps.
     pub(crate) writer_polls: AtomicBool,
+    clock: std::sync::OnceLock<Arc<SteadyClock>>,
     latencies: latency::Latencies,
     recent_times: Mutex<times::RecentTimes>,
     /// A weak reference to `self`, so that any method can spawn threads that share ownership of the stream's

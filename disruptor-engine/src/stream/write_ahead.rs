@@ -504,7 +504,7 @@ impl WriteAhead {
     /// Moves the batches that were just `taken` from the queue to `unwritten`, where they stay until the
     /// journal has written them. Also returns these batches.
     fn move_to_unwritten(&self, unwritten: &mut Inner, taken: &mut Waiting) -> Vec<Arc<Batch>> {
-        taken.set_missing_times();
+        taken.set_missing_times(|| self.core.now());
         let first = unwritten.end;
         // The queue may hold an empty batch, such as one that it had only prepared for further events.
         let batches: Vec<_> = taken.batches.drain(..).filter(|it| !it.is_empty()).map(Arc::new).collect();

@@ -282,7 +282,7 @@ impl Writer {
 
     /// Writes the waiting events with one sync, and hands their batches to the readers.
     fn write_waiting(&mut self) -> Result<(), String> {
-        self.waiting.set_missing_times();
+        self.waiting.set_missing_times(|| self.core.now());
         let first = self.journal.next_sequence();
         let end = self.waiting.batches.last().map_or(first, Batch::end);
         self.append_waiting(end)?;

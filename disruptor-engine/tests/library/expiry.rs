@@ -22,6 +22,32 @@ fn events_of_a_quiet_stream_expire_once_they_are_handled() {
 }
 
 #[test]
+fn an_event_is_as_old_as_its_own_time_also_in_a_copy() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let open =
+        |name, retention| Options::new().keep(retention).open(scratch.path().join(name)).expect("opened");
+    // Retention runs at least when a stream opens.
+    let expect_first = |name, days: u32, first| {
+        until("old events expire", || {
+            open(name, Retention::Age(DAY * days)).first_sequence().expect("readable") >= first
+        });
+        assert_eq!(open(name, Retention::Age(DAY * days)).first_sequence().expect("readable"), first);
+    };
+    let events = [90, 60, 30, 0, 80].map(|days| Message::new("visit").time(SystemTime::now() - DAY * days));
+    let stream = open("live", Retention::Age(DAY * 100));
+    for event in events {
+        stream.publisher().publish(event).expect("published").wait().expect("committed");
+    }
+    stream.back_up(scratch.path().join("copy")).expect("copied");
+    drop(stream);
+    for name in ["live", "copy"] {
+        expect_first(name, 70, 1);
+        expect_first(name, 10, 3);
+    }
+}
+
+#[test]
 fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs() {
     let scratch = tempfile::tempdir().expect("a directory");
     let options = || Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));

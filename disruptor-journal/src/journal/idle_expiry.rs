@@ -7,11 +7,11 @@ use std::ops::{Deref, DerefMut};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::SystemTime;
 
 use disruptor_runtime::__private::background;
 
 use super::Journal;
+use crate::clock::Now;
 use crate::error::Error;
 use crate::retention::Expiry;
 use crate::sync::lock;
@@ -70,7 +70,7 @@ impl Journal {
         let run = move || {
             while stopped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 if let Some(Loan { writer, expiry, result: result @ Ok(()) }) = &mut *lock(&borrowed) {
-                    *result = writer.expire(expiry.is_due(writer.segment_events(), SystemTime::now()));
+                    *result = writer.expire(expiry.is_due(writer.segment_events(), Now::read().latest()));
                 }
             }
         };

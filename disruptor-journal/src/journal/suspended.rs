@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use disruptor_runtime::Sequence;
 
 use super::{Journal, Locked, Recovered, recover};
+use crate::clock::Now;
 use crate::error::Error;
 use crate::follow::{Location, Tail, replaced};
 use crate::format::names::Name;
@@ -100,7 +101,7 @@ impl Journal {
         // Called for its side effect: it records the time of the latest events, which
         // `Suspended::retention_due` needs.
         if let Some(expiry) = &mut expiry {
-            expiry.is_due(start.first..start.next, SystemTime::now());
+            expiry.is_due(start.first..start.next, Now::read().latest());
         }
         let locked = Locked {
             options: self.options.clone(),
@@ -191,7 +192,7 @@ impl Suspended {
         factory.plan_for(total_bytes(&self.full));
         let has_next = self.prepared.is_some();
         let events = start.first..start.next;
-        let has_expired = expiry.as_ref().is_some_and(|it| it.has_expired(&events, SystemTime::now()));
+        let has_expired = expiry.as_ref().is_some_and(|it| it.has_expired(&events, Now::read().earliest()));
         let is_surplus = has_expired || options.retention.is_exceeded_by(self.current.size());
         let is_removable = is_surplus && self.full.is_empty() && events.end <= shared.kept_from();
         let can_roll =

@@ -20,7 +20,7 @@ use crate::options::{Options, SyncPolicy};
 use crate::recover::{Index, index_file};
 use crate::shared::Shared;
 
-use crate::retention::SealedSegment;
+use crate::retention::{Retention, SealedSegment};
 use crate::storage;
 
 /// The helper runs no recursive code, and a program may have thousands of journals.
@@ -304,6 +304,10 @@ impl Work {
                     full.id,
                     &index,
                 );
+                if matches!(self.options.retention, Retention::Age(_)) {
+                    // The next writer takes the segment's age from this. Without it, the segment stays longer.
+                    let _ = before.file.set_modified(full.ended);
+                }
                 self.full.push(full);
                 if self.options.sync != SyncPolicy::Batch {
                     self.unsynced.push(before);

@@ -10,7 +10,7 @@ mod supply;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use disruptor_runtime::{BoxError, Sequence};
 
@@ -21,6 +21,7 @@ pub(crate) use helper::{Helper, HelperHandle};
 pub(crate) use removal::{Removal, total_bytes};
 pub(crate) use segment::{ClosedSegment, Segment, SegmentFactory};
 
+use crate::clock::Now;
 use crate::encode::Encoder;
 use crate::error::Error;
 use crate::format::frame::{self, Kind};
@@ -49,6 +50,8 @@ pub(crate) struct Writer {
     at: u64,
     /// How often this writer has synced the segment.
     syncs: u64,
+    /// The latest time of an event, if events are dated.
+    pub(crate) newest: Option<SystemTime>,
     index: Index,
     helper: Helper,
     shared: Arc<Shared>,
@@ -118,6 +121,7 @@ impl Writer {
             segment_first: start.first,
             at: start.at,
             syncs: 0,
+            newest: None,
             index: start.index,
             helper,
             shared,
@@ -234,7 +238,7 @@ impl Writer {
         // Only the last segment may be without a frame.
         if self.at > HEAD && !self.can_take_mark()? {
             let next = self.helper.take_for_mark()?;
-            self.enter(next, last_written.unwrap_or_else(SystemTime::now), self.at)?;
+            self.enter(next, last_written.unwrap_or_else(|| Now::read().latest()), self.at)?;
         }
         self.batch.mark(self.next);
         self.write(kind)?;
@@ -337,14 +341,16 @@ impl Writer {
             self.sync()?;
         }
         let next = self.helper.take((HEAD + room).next_multiple_of(BLOCK as u64))?;
-        self.enter(next, SystemTime::now(), self.segment.size)
+        self.enter(next, Now::read().latest(), self.segment.size)
     }
 
     /// Seals the segment and continues in `next`. The number of bytes `used` in the sealed segment determines
     /// the size of later segments.
     fn enter(&mut self, next: Segment, ended: SystemTime, used: u64) -> Result<(), Error> {
         storage::changed(&next.path)?;
-        let full = SealedSegment { id: self.segment.id, size: self.segment.size, end: self.written, ended };
+        let (ended, seen) = (self.newest.map_or(ended, |newest| newest.min(ended)), Instant::now());
+        let full =
+            SealedSegment { id: self.segment.id, size: self.segment.size, end: self.written, ended, seen };
         let syncs = std::mem::take(&mut self.syncs);
         self.helper.full(full, (used, syncs), std::mem::take(&mut self.index), &next)?;
         (self.segment, self.segment_first, self.at) = (next, self.written, HEAD);

@@ -1,10 +1,9 @@
 //! Removes the segments and snapshots that retention doesn't keep. This needs no free space, and no writer.
 
-use std::time::SystemTime;
-
 use disruptor_runtime::Sequence;
 
 use super::segment::SegmentFactory;
+use crate::clock::Now;
 use crate::format::names::Name;
 use crate::format::progress;
 use crate::options::Options;
@@ -52,7 +51,10 @@ impl Removal<'_> {
         let stays = usize::from(!self.is_marked || is_spared);
         let (candidates, newest) = full.split_at(full.len().saturating_sub(stays));
         let rest = self.current_bytes + total_bytes(newest);
-        self.count_unneeded(full, retention.surplus(candidates, rest, oldest_snapshot, SystemTime::now()))
+        self.count_unneeded(
+            full,
+            retention.surplus(candidates, rest, oldest_snapshot, Now::read().earliest()),
+        )
     }
 
     /// Returns how many of the first `surplus` segments no reader holds back.

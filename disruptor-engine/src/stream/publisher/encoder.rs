@@ -1,9 +1,6 @@
 //! Encodes messages as events, and refuses those that are too large.
 
-use std::time::SystemTime;
-
 use super::call_ids::CallIds;
-use crate::envelope::nanos;
 use crate::idempotency::IdempotencyKey;
 use crate::stream::StreamCore;
 use crate::{Message, PublishError};
@@ -29,7 +26,7 @@ impl<'a> Encoder<'a> {
     ) -> Result<Self, PublishError> {
         stored.clear();
         ends.clear();
-        let now = nanos(SystemTime::now());
+        let now = core.now();
         core.check_accepts_events()?;
         let max_bytes = core.options.max_event;
         Ok(Self { stored, ends, now, max_bytes })

@@ -24,7 +24,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Waker;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use disruptor_runtime::Sequence;
 use disruptor_runtime::wait::Idle;
@@ -33,7 +33,7 @@ pub(super) use appender::Appender;
 pub use cork::{Cork, corked};
 
 use super::batch::Batch;
-use crate::envelope::{Event, nanos};
+use crate::envelope::Event;
 use crate::lock::lock;
 use crate::memory::Reservation;
 use crate::{Options, WaitStrategy};
@@ -153,11 +153,11 @@ impl Waiting {
     }
 
     /// Sets the time of the events that were published without one.
-    pub(super) fn set_missing_times(&mut self) {
+    pub(super) fn set_missing_times(&mut self, now: impl FnOnce() -> u64) {
         if self.unstamped.is_empty() {
             return;
         }
-        let now = nanos(SystemTime::now());
+        let now = now();
         for events in self.unstamped.drain(..) {
             for batch in &mut self.batches {
                 let events_in_batch = events.start.max(batch.first())..events.end.min(batch.end());
