@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use disruptor_engine::{Receipt, Stream, WaitStrategy};
 use disruptor_journal::Sequence;
@@ -430,7 +430,7 @@ impl<D: Declaration> Service<D> {
             return Err(Error::Rejected { reason });
         }
         self.check_voters_have(version)?;
-        let receipt = self.0.shared.gate.append(Entry::Version(version), SystemTime::now())?;
+        let receipt = self.0.shared.gate.append(Entry::Version(version))?;
         self.wait_for(|status| Self::upgrade_outcome(status, &receipt, version))
     }
 

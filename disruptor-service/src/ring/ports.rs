@@ -171,6 +171,8 @@ pub(crate) struct Ports {
     pub(crate) commits_hashes_first: Flag,
     /// The first entry that the leader's hashes in the log haven't covered yet.
     pub(crate) first_unhashed: Number,
+    /// The latest time of a processed entry.
+    pub(crate) time: Number,
     /// Set once the run's threads are told to stop.
     pub(crate) is_ending: Flag,
     /// The number of calls and ticks that the collector has seen in this run.
@@ -248,6 +250,7 @@ impl Ports {
             must_log_all_hashes: Flag::default(),
             commits_hashes_first: Flag::default(),
             first_unhashed: Number::default(),
+            time: Number::default(),
             is_ending: Flag::default(),
             calls_and_ticks: Number::default(),
             output_count: Number::default(),
@@ -420,16 +423,16 @@ impl Ports {
         }
         let (offered_calls, first_unoffered_due) = self.take_offers(until);
         // Timers fire in order, so this leaves out the calls that are due after `first_unoffered_due`.
-        let entries = timers::to_entries(offered_calls, first_unoffered_due, until, max_calls);
+        let later = Due { plain: self.due().plain, call: first_unoffered_due };
+        let entries = timers::to_entries(offered_calls, later, until, max_calls);
         if entries.is_empty() { None } else { Some(entries) }
     }
 
     /// Takes each worker's *offer*: a list of its scheduled calls that are due by `until`. Returns those
-    /// calls, and when the first of all other timers is due.
+    /// calls, and when the first of all other calls is due.
     fn take_offers(&self, until: u64) -> (Vec<DueCall>, u64) {
         let mut calls = Vec::new();
-        // Plain timers, which carry no call, are never offered.
-        let mut first_unoffered_due = self.due().plain;
+        let mut first_unoffered_due = NEVER;
         for port in &self.workers {
             let offer = lock(&port.offer).take();
             let first_remaining_call_due = match offer {

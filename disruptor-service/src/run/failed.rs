@@ -19,9 +19,12 @@ use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::status::Phase;
 use crate::base::sync::lock;
+use crate::calls::gate::RefusedInput;
 use crate::snapshot::NOTES;
 use crate::stored::decisions::Decisions;
+use crate::stored::entry::Entry;
 use crate::stored::manifest;
+use crate::stored::source::Source;
 
 /// How often a failed replica checks whether the leader has recorded a decision.
 const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -151,6 +154,9 @@ fn decide_or_report<D: Declaration>(
     // failed call, so the client must not be told that its call was refused.
     let is_stopping = shared.is_stopping();
     if decided.is_ok() && !is_stopping && attempt.has_new_decision(streams) {
+        if let Some(sequence) = call_to_refuse {
+            prevent_long_replays(shared, streams, sequence, &failure.reason);
+        }
         interrupt_after_decision(shared, failure, call_to_refuse);
         return Some(Next::Run);
     }
@@ -162,6 +168,23 @@ fn decide_or_report<D: Declaration>(
     // check it.
     shared.gate.interrupt_callers(failure);
     if is_stopping { Some(Next::Stop) } else { None }
+}
+
+/// Keeps the input of a refused call out of the log for a while. A similar call will find a new snapshot.
+fn prevent_long_replays<D: Declaration>(shared: &Shared<D>, streams: &Streams, call: Sequence, reason: &str) {
+    let mut refused = None;
+    // The next run reports a log that can't be read.
+    drop(streams.log.find(call, |_, entry| {
+        if let Entry::Call { input, .. } = entry {
+            refused = Some(RefusedInput::new(input, reason));
+        }
+        true
+    }));
+    shared.update(|current| {
+        current.refused_inputs.retain(RefusedInput::is_recent);
+        current.refused_inputs.extend(refused);
+    });
+    lock(&shared.commands).wants_snapshot = true;
 }
 
 /// Returns true if a later run may succeed without a skip or any other decision.

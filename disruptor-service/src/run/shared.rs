@@ -18,7 +18,7 @@ use crate::base::declaration::Declaration;
 use crate::base::error::CallError;
 use crate::base::status::{EffectStatus, HandlerStatus, Phase, Status};
 use crate::base::sync::lock;
-use crate::calls::gate::Gate;
+use crate::calls::gate::{Gate, RefusedInput};
 use crate::channels::Route;
 use crate::config::Config;
 use crate::recovery::watch::Watch;
@@ -88,6 +88,7 @@ pub(crate) struct Current {
     /// The inputs that any run of this process has skipped. A standby follows its forced skips at once, so a
     /// leader that lacks them may have undone them since.
     pub(crate) ever_skipped: BTreeSet<Sequence>,
+    pub(crate) refused_inputs: Vec<RefusedInput>,
 }
 
 /// What the handles have asked the supervisor to do.
@@ -236,6 +237,7 @@ impl<D: Declaration> Shared<D> {
         status.dropped_messages = sessions.dropped_messages();
         drop(sessions);
         status.warnings.clone_from(&lock(&ports.warnings));
+        status.warnings.extend(self.gate.clock_warning());
         status.handlers = handler_statuses::<D>(ports, &status.handlers);
         let stalls = lock(&run.stalls);
         status.effects = effect_statuses::<D>(ports, &stalls);

@@ -12,7 +12,7 @@
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use disruptor_engine::{Position, Receipt, Stream};
 use disruptor_journal::Sequence;
@@ -457,7 +457,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         if is_logged {
             // Ignore the error if the log is full. The standbys then can't verify this snapshot, but they
             // verify the next one.
-            drop(self.shared.gate.append(Entry::SnapshotHash(hash), SystemTime::now()));
+            drop(self.shared.gate.append(Entry::SnapshotHash(hash)));
         }
         Ok(SnapshotStatus { next, time: time(snapshot.cursor.time), bytes: bytes.len(), pause })
     }

@@ -368,7 +368,11 @@ impl<'a, D: Declaration> World<'a, D> {
         }
         let calls = self.leader.machine.due_calls(self.clock, MAX_SCHEDULED_CALLS)?;
         report.own_calls += calls.len() as u64;
-        for OwnCall { origin, time, input } in calls {
+        for OwnCall { origin, time, input, tick_before } in calls {
+            if let Some(time) = tick_before {
+                report.ticks += 1;
+                self.append(Written::Other(Entry::Tick), time)?;
+            }
             self.append(Written::Call(origin, None, input), time)?;
         }
         Ok(())

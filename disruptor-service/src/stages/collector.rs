@@ -18,7 +18,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use disruptor_engine::{CommitError, Receipt};
 use disruptor_journal::{EncodeBuffer, Sequence};
@@ -196,6 +196,9 @@ pub struct Collector<D: Declaration> {
 
 impl<D: Declaration> Collector<D> {
     pub(crate) fn new(setup: Setup<D::Reply>, ports: Arc<Ports>) -> Self {
+        // A run may go live without a batch.
+        ports.first_unhashed.set(setup.first);
+        ports.time.set(setup.time.cast_signed());
         Self {
             callers: Callers::new(),
             unsent_replies: Vec::new(),
@@ -614,6 +617,7 @@ impl<D: Declaration> Collector<D> {
         let first_mismatch = self.setup.writer.first_mismatch(next);
         ports.first_mismatch.set(first_mismatch.unwrap_or(Sequence::MAX));
         ports.first_unhashed.set(self.hashes.first_uncovered());
+        ports.time.set(self.time.cast_signed());
         ports.calls_and_ticks.set(self.calls_and_ticks);
         ports.output_count.set(self.setup.writer.produced.count as i64);
         ports.version.set(version.into());
@@ -717,7 +721,7 @@ impl<D: Declaration> Collector<D> {
         let max_entries = self.max_record_entries();
         while self.hashes.unrecorded_count() >= min_entries {
             let append = |record: Record<'_>| {
-                let appended = gate.append(Entry::Hashes(record), SystemTime::now());
+                let appended = gate.append(Entry::Hashes(record));
                 appended.map(|receipt| self.last_record = Some(receipt)).is_ok()
             };
             let is_written = self.hashes.write_next(max_entries, append);

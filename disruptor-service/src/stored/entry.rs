@@ -131,6 +131,8 @@ pub(crate) struct OwnCall {
     /// Nanoseconds since 1970.
     pub(crate) time: u64,
     pub(crate) input: Vec<u8>,
+    /// The time of a tick that precedes the call, and fires the plain timers that are due before it.
+    pub(crate) tick_before: Option<u64>,
 }
 
 /// The first of the calls that a client has sent together over a connection.

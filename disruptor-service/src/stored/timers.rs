@@ -290,31 +290,27 @@ pub(crate) struct Offer {
 
 /// Turns at most `max_calls` of the scheduled `calls` into entries for the log, the earliest first.
 ///
-/// `first_other_timer_due` is the due time of the earliest timer that isn't in `calls`.
-pub(crate) fn to_entries(
-    mut calls: Vec<DueCall>,
-    first_other_timer_due: u64,
-    now: u64,
-    max_calls: usize,
-) -> Vec<OwnCall> {
+/// `others` has the first due times of the timers that aren't in `calls`.
+pub(crate) fn to_entries(mut calls: Vec<DueCall>, others: Due, now: u64, max_calls: usize) -> Vec<OwnCall> {
     calls.sort_by_key(|call| call.due);
-    // Timers fire in order, so a call that is due after that other timer must wait.
-    calls.retain(|call| call.due <= first_other_timer_due);
+    // Timers fire in order, so a call that is due after another one must wait. So must a first call that
+    // follows a plain timer, because nothing can void it.
+    let follows_plain = calls.first().is_some_and(|first| first.due > others.plain);
+    calls.retain(|call| call.due <= others.call && !follows_plain);
     let mut calls = calls.into_iter().peekable();
     let mut entries = Vec::new();
     while entries.len() < max_calls
         && let Some(call) = calls.next()
     {
-        let next_timer_due = match calls.peek() {
-            Some(next_call) => next_call.due,
-            None => first_other_timer_due,
-        };
+        // Beyond the first plain timer, another may be due at any time.
+        let next_timer_due = calls.peek().map_or(others.call, |next| next.due).min(others.plain);
         let time = entry_time(call.due, next_timer_due, now);
+        let tick_before = (call.due > others.plain).then(|| call.due - 1);
         // An earlier call in `entries` might cancel this call, or set a timer that is due sooner. So every
         // call but the first is tentative: the worker runs it only if it is then still its earliest timer.
         let is_first = entries.is_empty();
         let origin = Origin::Timer { timer: call.timer, is_tentative: !is_first };
-        entries.push(OwnCall { origin, time, input: call.input });
+        entries.push(OwnCall { origin, time, input: call.input, tick_before });
     }
     entries
 }

@@ -48,7 +48,7 @@ fn time_never_falls_even_across_a_snapshot() {
     let ahead = time(&first);
     assert!(ahead - before >= 86_400_000_000_000);
     drop(first);
-    assert_eq!(time(&bank().start(&scratch).expect("recovered")), ahead);
+    assert!(time(&bank().start(&scratch).expect("recovered")) > ahead);
 }
 
 #[test]

@@ -258,11 +258,12 @@ fn a_call_whose_output_cannot_be_stored_is_refused_and_changes_nothing() {
     let error = first.request().id("large").call(&Emit(4_096)).expect_err("it doesn't fit");
     assert!(!error.may_be_applied() && error.to_string().contains("`max_event`"), "{error}");
     assert!(matches!(first.request().id("large").call(&Emit(4_096)), Err(CallError::Skipped { .. })));
-    first.call_batch(&[Emit(4_096), Add(1, 1), Emit(4_096)]).expect_err("two calls are refused");
+    first.call_batch(&[Emit(4_097), Add(1, 1), Emit(4_098)]).expect_err("two calls are refused");
     assert_eq!(first.call(&Add(1, 1)).expect("a reply").value, Reply(vec![2]));
     crash(first);
     let second = bank().start(&scratch).expect("recovered");
-    assert_eq!((outputs(&second).len(), second.status().skips.len(), ledger(&second).applied), (3, 3, 3));
+    assert_eq!((outputs(&second).len(), second.status().skips.len()), (3, 3));
+    assert_eq!(second.call(&Add(1, 1)).expect("a reply").value, Reply(vec![3]));
 }
 
 #[test]

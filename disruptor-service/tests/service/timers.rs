@@ -168,6 +168,43 @@ fn many_overdue_calls_share_their_syncs_and_one_that_they_schedule_keeps_its_pla
 }
 
 #[test]
+fn overdue_timers_of_alternating_kinds_share_their_syncs() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let first = start(&scratch);
+    let setters = (540..600).map(|id| (id + 1_000, 1, Set(10 * id + 5, 10 * id + 5)));
+    let mut orders: Vec<_> = setters.chain((540..600).map(|id| (id, 10 * id, Note(10 * id)))).collect();
+    orders.push((5, 5_501, Schedule(vec![(6, 5_502, Note(5_502))])));
+    first.call(&Schedule(orders)).expect("a reply");
+    first.call(&Note(6_000)).expect("a reply");
+    let mut expected: Vec<_> = (5_400..=6_000).step_by(5).chain([5_502]).collect();
+    expected.sort_unstable();
+    assert_eq!(diary(&first), expected);
+    let (mut log, mut batches) = (first.log().expect("attached").consumer(Start::First), 0);
+    while let Some(entry) = log.try_next().expect("readable") {
+        batches += u32::from(entry.causation().is_some_and(|origin| !origin.ends_with('?')));
+    }
+    assert!(batches < 20, "{batches}");
+    drop(log);
+    first.detach();
+    assert_eq!(diary(&start(&scratch)), expected);
+}
+
+#[test]
+fn timers_keep_their_pace_after_the_clock_was_ahead() {
+    let (scratch, tomorrow) = (tempfile::tempdir().expect("a directory"), in_a_day());
+    drop(start(&scratch));
+    let log = options().open(scratch.path().join("log")).expect("opened");
+    let tick = Message::new("").kind("service.tick").time(at(tomorrow) - Duration::from_millis(300));
+    log.publisher().publish(tick).expect("published").wait().expect("committed");
+    drop(log);
+
+    let planner = start(&scratch);
+    planner.call_batch(&[Set(1, tomorrow), Schedule(vec![(2, tomorrow, Note(2))])]).expect("replies");
+    until("both have fired", || diary(&planner) == [1, 2]);
+    assert!(planner.status().warnings[0].reason.contains("far from the system's clock"));
+}
+
+#[test]
 fn a_build_with_a_longer_delay_does_not_repeat_a_scheduled_call() {
     let scratch = tempfile::tempdir().expect("a directory");
     let first = start(&scratch);
@@ -217,6 +254,18 @@ fn scheduling_a_value_of_another_type_refuses_the_call() {
     let error = planner.call(&WrongType).expect_err("refused");
     assert!(!error.may_be_applied() && error.to_string().contains("it is a `u64`"), "{error}");
     assert_eq!(planner.call(&Note(1)).expect("a reply").value, 1);
+}
+
+#[test]
+fn a_refused_call_costs_only_one_recovery_however_often_it_is_sent() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let planner = start(&scratch);
+    for number in 1..5 {
+        assert!(!planner.call(&WrongType).expect_err("refused").may_be_applied());
+        assert_eq!(planner.call(&Note(0)).expect("a reply").value, number);
+    }
+    assert_eq!(planner.status().recoveries, 2);
+    until("the next replay is short", || planner.status().snapshot.is_some());
 }
 
 #[test]

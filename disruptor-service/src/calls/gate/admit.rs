@@ -159,7 +159,14 @@ impl<R> Inner<R> {
         let log = self.log.as_mut().ok_or(CallError::Closed)?;
         let batch_of_one = std::iter::once(call);
         let published = match body_hash {
-            Some(hash) => publish_with_hash(log, id, hash, &mut self.last_hashed_call_time, batch_of_one),
+            Some(hash) => publish_with_hash(
+                log,
+                id,
+                hash,
+                crate::base::sync::time(self.clock.now()),
+                &mut self.last_hashed_call_time,
+                batch_of_one,
+            ),
             None => log.try_publish_once(IdempotencyKey::new(id), batch_of_one),
         };
         self.note_if_full(published)
@@ -397,12 +404,13 @@ fn publish_with_hash<'a>(
     log: &mut Publisher,
     id: &str,
     hash: u32,
+    now: SystemTime,
     previous_time: &mut SystemTime,
     batch_of_one: impl Iterator<Item = Message<'a>> + Clone,
 ) -> Result<Receipt, PublishError> {
     // The log takes consecutive events for one batch if they have the same time, and ids like `a` and `a/1`.
     // Clients can choose such ids for separate calls, so make the times differ.
-    let time = now_other_than(*previous_time);
+    let time = if now == *previous_time { now + Duration::from_micros(1) } else { now };
     let hashed_call = batch_of_one.clone().map(|event| {
         // Set the id on the event itself. Publishing with an `IdempotencyKey` would overwrite `version`,
         // which must hold the hash.
@@ -420,10 +428,4 @@ fn publish_with_hash<'a>(
         log.check_key(IdempotencyKey::new(id), batch_of_one)?;
     }
     Ok(receipt)
-}
-
-/// Returns the current time, or a microsecond later if the current time equals `taken`.
-fn now_other_than(taken: SystemTime) -> SystemTime {
-    let now = SystemTime::now();
-    if now == taken { now + Duration::from_micros(1) } else { now }
 }

@@ -65,8 +65,11 @@ impl<R> Inner<R> {
             _ => Ok(Cow::Borrowed(&call.input[..])),
         };
         let inputs = calls.iter().map(admit).collect::<Result<Vec<_>, _>>()?;
-        let messages = calls.iter().zip(&causations).zip(&inputs).map(|((call, causation), input)| {
-            Message::new(input).causation(causation).time(sync::time(call.time))
+        let (kind, payload) = Entry::Tick.encode();
+        let tick = |time| Message::new(&payload).kind(kind.unwrap_or_default()).time(sync::time(time));
+        let messages = calls.iter().zip(&causations).zip(&inputs).flat_map(|((call, causation), input)| {
+            let message = Message::new(input).causation(causation).time(sync::time(call.time));
+            call.tick_before.map(tick).into_iter().chain([message])
         });
         let receipt = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages)?;
         self.last_change = Some(receipt.clone());
@@ -76,9 +79,17 @@ impl<R> Inner<R> {
 
 impl<R> Gate<R> {
     /// Writes one of the service's own entries, such as a tick or a record of hashes, without blocking.
-    pub(crate) fn append(&self, entry: Entry<'_>, time: SystemTime) -> Result<Receipt, CallError> {
+    pub(crate) fn append(&self, entry: Entry<'_>) -> Result<Receipt, CallError> {
+        self.append_at(entry, None)
+    }
+
+    /// Like [`append`](Self::append), with another time than the present.
+    pub(crate) fn append_at(&self, entry: Entry<'_>, time: Option<SystemTime>) -> Result<Receipt, CallError> {
         let (kind, payload) = entry.encode();
-        let mut message = message(&payload, entry.caller()).time(time);
+        let mut message = message(&payload, entry.caller());
+        if let Some(time) = time {
+            message = message.time(time);
+        }
         if let Entry::Hashes(Record { schedule_hash: Some(hash), .. }) = entry {
             // `hash` is a hash of the calls that the service has scheduled or cancelled. `payload` omits it.
             // It goes into the event's field `version` instead.

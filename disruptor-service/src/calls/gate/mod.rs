@@ -21,14 +21,14 @@
 //! |---|---|
 //! | `admit` | the calls and connections of clients. `Inner::check_may_publish` checks every call |
 //! | `append` | the service's own entries and calls, and the entries of channels |
-//! | `readers` | whether every voter can read an input |
+//! | `readers` | whether every voter can read an input, and whether it was just refused |
 
 mod admit;
 mod append;
 mod readers;
 
 pub(crate) use admit::{Admission, NumberedCalls, Opening};
-pub(crate) use readers::Readers;
+pub(crate) use readers::{Readers, RefusedInput};
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -37,7 +37,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_engine::{Message, PublishError, Publisher, Receipt, Stream};
+use disruptor_engine::{Message, PublishError, Publisher, Receipt, SteadyClock, Stream};
 use disruptor_journal::Sequence;
 use event_listener::{Event, EventListener};
 use futures_timer::Delay;
@@ -47,6 +47,7 @@ use super::clients::Mailbox;
 use super::retry::Reader;
 use crate::base::error::CallError;
 use crate::base::relaxed::Flag;
+use crate::base::status::Warning;
 use crate::base::sync::{duration_nanos, lock, nanos};
 use crate::stored::entry::Entry;
 use crate::stored::timers::NEVER;
@@ -54,6 +55,8 @@ use crate::stored::timers::NEVER;
 /// How long a caller waits if the log itself has refused it. The log then waits for memory or is waking up,
 /// and the service hears of neither.
 const FULL_LOG_RETRY_INTERVAL: Duration = Duration::from_millis(1);
+
+const MAX_CLOCK_GAP: Duration = Duration::from_secs(10);
 
 pub(crate) struct Gate<R> {
     inner: Mutex<Inner<R>>,
@@ -69,6 +72,7 @@ pub(crate) struct Gate<R> {
 struct Inner<R> {
     /// Present while this replica is the leader, and has replayed its log.
     log: Option<Publisher>,
+    clock: Arc<SteadyClock>,
     accepts_calls: bool,
     readers: Option<Arc<Readers>>,
     /// The receipt of the last call that was published.
@@ -127,10 +131,10 @@ fn kept_end(receipt: &Receipt) -> Sequence {
     }
 }
 
-/// Converts a call's arrival to the system clock, which due times use. `None` means now.
+/// Converts a call's arrival to the service's time, which due times use. `None` means now.
 #[inline]
-fn arrival_nanos(arrived: Option<Instant>) -> u64 {
-    let now = nanos(SystemTime::now());
+fn arrival_nanos(clock: &SteadyClock, arrived: Option<Instant>) -> u64 {
+    let now = clock.now();
     let waited = arrived.map_or(0, |arrived| duration_nanos(arrived.elapsed()));
     now.saturating_sub(waited)
 }
@@ -159,7 +163,7 @@ impl<R> Inner<R> {
     fn must_wait_for_scheduled(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
         self.forget_finished_scheduled(processed);
         let due = self.first_unfinished_due();
-        due != NEVER && due <= arrival_nanos(arrived)
+        due != NEVER && due <= arrival_nanos(&self.clock, arrived)
     }
 
     /// Forgets the published scheduled calls once they are processed or lost.
@@ -206,6 +210,7 @@ impl<R> Gate<R> {
     pub(crate) fn new() -> Self {
         let inner = Inner {
             log: None,
+            clock: Arc::default(),
             accepts_calls: false,
             readers: None,
             last_call_receipt: None,
@@ -262,8 +267,18 @@ impl<R> Gate<R> {
         inner.last_change = None;
         inner.surviving_calls_end = 0;
         inner.log = Some(log.publisher());
+        inner.clock = Arc::clone(log.steady_clock());
         // Limit the calls that are published but not yet processed to the capacity of the log's queue.
         inner.max_in_flight = log.ring_size();
+    }
+
+    /// Warns while the leader's time is far from the system's clock.
+    pub(crate) fn clock_warning(&self) -> Option<Warning> {
+        let time = Some(lock(&self.inner)).filter(|inner| inner.log.is_some())?.clock.now();
+        let reason = "the service's time is far from the system's clock, which has jumped; timers keep their \
+                      pace, and the times will meet again, so only check that the clock is right now";
+        let is_far = time.abs_diff(nanos(SystemTime::now())) > duration_nanos(MAX_CLOCK_GAP);
+        is_far.then(|| Warning { stage: None, reason: reason.to_owned(), count: 1 })
     }
 
     pub(crate) fn set_readers(&self, readers: Option<Arc<Readers>>) {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use disruptor_shape::{Mismatch, Shape, ignored_field};
 
@@ -9,8 +10,32 @@ use crate::base::declaration::Declaration;
 use crate::base::error::CallError;
 use crate::stored::codec::is_same_input;
 use crate::stored::contract::{Codec, INPUT, Input, StoredType};
+use crate::stored::hashes;
+
+/// The state may change, so that the same input later has another output.
+const REFUSAL_TIME: Duration = Duration::from_secs(60);
+
+/// An input whose output couldn't be stored. Undoing it took a recovery, which its retries mustn't repeat.
+#[derive(Clone, Debug)]
+pub(crate) struct RefusedInput {
+    hash: u64,
+    reason: String,
+    at: Instant,
+}
+
+impl RefusedInput {
+    pub(crate) fn new(input: &[u8], reason: &str) -> Self {
+        let reason = format!("the same call was refused within the last minute: {reason}");
+        Self { hash: hashes::of(input), reason, at: Instant::now() }
+    }
+
+    pub(crate) fn is_recent(&self) -> bool {
+        self.at.elapsed() < REFUSAL_TIME
+    }
+}
 
 pub(crate) struct Readers {
+    refused: Vec<RefusedInput>,
     own: StoredType,
     /// The voters whose input type differs from this build's.
     others: Vec<(String, StoredType)>,
@@ -24,21 +49,28 @@ impl Readers {
         own: &StoredType,
         codec: Codec,
         voters: impl Iterator<Item = (&'a String, &'a StoredType)>,
+        refused: Vec<RefusedInput>,
     ) -> Option<Arc<Self>> {
         let differing = voters.filter(|(_, input)| *input != own);
         let others: Vec<_> = differing.map(|(name, input)| (name.clone(), input.clone())).collect();
-        let is_needed = !others.is_empty() || matches!(own, StoredType::Input(_));
-        is_needed
-            .then(|| Arc::new(Self { own: own.clone(), others, codec, is_same_input: is_same_input::<D> }))
+        let is_needed = !others.is_empty() || !refused.is_empty() || matches!(own, StoredType::Input(_));
+        is_needed.then(|| {
+            Arc::new(Self { refused, own: own.clone(), others, codec, is_same_input: is_same_input::<D> })
+        })
     }
 
-    /// Like [`admit`](Self::admit), and refuses what only services may send.
+    /// Like [`admit`](Self::admit), and refuses what only services may send, and what was just refused.
     pub(crate) fn admit_call<'a>(&self, input: &'a [u8]) -> Result<Cow<'a, [u8]>, CallError> {
         if let (StoredType::Input(_), Input::Message(_)) = (&self.own, Input::split(input)) {
             let reason = "only a service can send a message: send it through a channel".to_owned();
             return Err(CallError::Invalid { reason });
         }
-        self.admit(input).map_err(|reason| CallError::Invalid { reason })
+        let input = self.admit(input).map_err(|reason| CallError::Invalid { reason })?;
+        let hash = if self.refused.is_empty() { 0 } else { hashes::of(&input) };
+        match self.refused.iter().find(|it| it.hash == hash && it.is_recent()) {
+            Some(refused) => Err(CallError::Invalid { reason: refused.reason.clone() }),
+            None => Ok(input),
+        }
     }
 
     /// Returns the bytes to log. They lack the fields that a voter doesn't know, if those have their

@@ -7,7 +7,7 @@
 //! The supervisor's thread writes all of these through the `gate`, which admits entries to the log. A *batch*
 //! here is the calls that are written together. Times of type `u64` are nanoseconds since 1970.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use disruptor_engine::Receipt;
 use disruptor_journal::Sequence;
@@ -16,7 +16,7 @@ use super::leading::{Leading, retry_after};
 use crate::base::declaration::Declaration;
 use crate::base::error::CallError;
 use crate::base::failure::Failure;
-use crate::base::sync::{duration_nanos, lock, nanos, time};
+use crate::base::sync::{duration_nanos, lock, time};
 use crate::handler::follow_up::FollowUpCall;
 use crate::ring::effect_port::{EffectPort, Outbox};
 use crate::stages::MAX_DUE_CALLS;
@@ -137,7 +137,7 @@ impl OwnCalls {
         max_sleep: Duration,
     ) -> Result<Duration, Failure> {
         let ports = &leading.handle.ports;
-        let now = nanos(SystemTime::now());
+        let now = leading.log.steady_clock().now();
         let latest_wake_up = now.saturating_add(duration_nanos(max_sleep));
         // From now on, a timer that is set for earlier than `latest_wake_up` wakes the supervisor.
         ports.announce_sleep_until(latest_wake_up);
@@ -162,7 +162,7 @@ impl OwnCalls {
 
     /// Writes a tick with this time, and remembers it if the log has accepted it.
     fn write_tick<D: Declaration>(&mut self, leading: &Leading<'_, D>, at: u64) {
-        let appended = leading.gate.append(Entry::Tick, time(at));
+        let appended = leading.gate.append_at(Entry::Tick, Some(time(at)));
         self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
     }
 
@@ -240,7 +240,8 @@ impl OwnCalls {
         // `void_calls` counts the scheduled calls that were logged but didn't run.
         let void_calls = ports.void_calls.get();
         let wanted_calls = self.next_batch_size(void_calls);
-        let batch_limit = MAX_DUE_CALLS.min(leading.log.ring_size());
+        // Each call may need a tick.
+        let batch_limit = MAX_DUE_CALLS.min(leading.log.ring_size().div_ceil(2));
         let max_calls = wanted_calls.min(batch_limit);
         let calls = ports.take_due_calls(question.due_by, question.end, max_calls)?;
         self.open_question = None;
@@ -376,8 +377,12 @@ fn follow_up_entries<D: Declaration>(
     let stage_name = D::STAGES[port.stage].name;
     // An entry names its effect by a hash of the effect's id in the manifest, which survives a renaming.
     let effect = origin_of(&lock(&leading.handle.watch).planned.stage(stage_name).id);
-    let time = nanos(SystemTime::now());
-    let entry =
-        |call: FollowUpCall| OwnCall { origin: Origin::Effect(effect, call.cause), time, input: call.input };
+    let time = leading.log.steady_clock().now();
+    let entry = |call: FollowUpCall| OwnCall {
+        origin: Origin::Effect(effect, call.cause),
+        time,
+        input: call.input,
+        tick_before: None,
+    };
     calls.into_iter().map(entry).collect()
 }

@@ -50,7 +50,7 @@ impl SessionWriter {
         self.extend_grace_periods_if_paused(&leading.handle.ports, nanos(now));
         if self.last_acks_write.is_none_or(|at| at.elapsed() >= RECEIVED_INTERVAL) {
             self.last_acks_write = Some(Instant::now());
-            self.write_acks(leading, now);
+            self.write_acks(leading);
         }
         self.close_due(leading, nanos(now), max_sleep)
     }
@@ -71,7 +71,7 @@ impl SessionWriter {
     }
 
     /// Logs the clients' acknowledgements of the messages that they have received, while the log has room.
-    fn write_acks<D: Declaration>(&mut self, leading: &Leading<'_, D>, now: SystemTime) {
+    fn write_acks<D: Declaration>(&mut self, leading: &Leading<'_, D>) {
         let Leading { gate, handle, log } = leading;
         loop {
             // Take new acknowledgements only once those from an earlier attempt are logged.
@@ -82,7 +82,7 @@ impl SessionWriter {
                     return;
                 }
             }
-            if gate.append(Entry::Received(&self.unlogged_acks), now).is_err() {
+            if gate.append(Entry::Received(&self.unlogged_acks)).is_err() {
                 // Keep `unlogged_acks` for the next attempt.
                 return;
             }

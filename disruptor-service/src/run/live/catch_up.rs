@@ -170,6 +170,10 @@ impl<D: Declaration> Run<D> {
         // `connect` needs the due time of the first scheduled call. A stage in another process may have
         // scheduled that call, so first receive what those stages have sent.
         ports.receive_from_stage_processes();
+        if lock(&self.shared.current).sole_leader_from.is_none() {
+            // Otherwise the clock has kept running, and may be ignoring a jump.
+            self.log.steady_clock().restart(ports.time.get().cast_unsigned());
+        }
         self.shared.gate.connect(&self.log, ports.first_scheduled_call_due());
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
@@ -284,16 +288,17 @@ impl<D: Declaration> Run<D> {
         // An empty log starts at the build's version, because it has no old entries to stay compatible with.
         // If the `Version` entry is lost, the operator can call `upgrade` to write it again.
         if version > 1 && self.log.next_sequence() == 0 {
-            drop(gate.append(Entry::Version(version), SystemTime::now()));
+            drop(gate.append(Entry::Version(version)));
         }
         let has_channels = !D::TARGETS.is_empty();
-        let has_overdue_call = || self.handle.ports.first_scheduled_call_due() <= nanos(SystemTime::now());
+        let has_overdue_call =
+            || self.handle.ports.first_scheduled_call_due() <= self.log.steady_clock().now();
         if has_channels && has_overdue_call() {
             // The overdue call may send messages, which carry the log's time. The tick moves that time to the
             // present; otherwise it would be the call's old due time. Messages with an old time can be lost:
             // when a channel resumes after a restore from a backup, it delivers only the messages that are
             // newer than the receiver's last one.
-            drop(gate.append(Entry::Tick, SystemTime::now()));
+            drop(gate.append(Entry::Tick));
         }
         // Write the entries for the overdue timers of all workers, so that they fire before the first call.
         self.own_calls.write(&Leading::new(&self.shared, &self.handle, &self.log), POLL_INTERVAL)?;

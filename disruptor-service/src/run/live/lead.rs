@@ -5,7 +5,7 @@
 //! log. A *checkpoint* logs the hashes by which replicas detect a divergence, and stores the positions of the
 //! effects.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use disruptor_engine::supervise::Backoff;
 
@@ -91,7 +91,7 @@ impl<D: Declaration> Run<D> {
     /// distance to the next snapshot is measured.
     fn log_snapshot_request(&mut self, calls_and_ticks: i64) {
         // If the log refuses the entry, the next call of `request_snapshot` tries again.
-        let Ok(receipt) = self.shared.gate.append(Entry::Snapshot, SystemTime::now()) else { return };
+        let Ok(receipt) = self.shared.gate.append(Entry::Snapshot) else { return };
         lock(&self.shared.commands).wants_snapshot = false;
         self.snapshot_request_in_flight = Some(receipt);
         self.last_snapshot_request = Mark::now(calls_and_ticks);
