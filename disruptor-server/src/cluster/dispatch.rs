@@ -26,6 +26,7 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
         [wire::CHANNELS, rest @ ..] => cluster.receive_messages(rest),
         [wire::CHECK_DEFINITION, text @ ..] => cluster.respond_to_check_definition(text),
         [wire::BUILD, rest @ ..] => service::builds::respond(cluster, rest),
+        [wire::CLOCK] => wire::encode(&std::time::SystemTime::now()),
         // This is `wire::RELAY`. `publish_relayed` refuses anything else.
         _ => wire::encode(&cluster.publish_relayed(request)),
     }

@@ -11,6 +11,7 @@ use disruptor_cluster::replication::{Host, Readiness};
 use disruptor_engine::Stream;
 use disruptor_engine::replica::Mirror;
 
+use super::clocks::{Clocks, Verdict};
 use super::one_line;
 use super::probe::DiskProbe;
 use crate::pipelines::Pipelines;
@@ -24,6 +25,7 @@ pub(super) struct Program {
     /// Set if the stream is the log of a service that this program runs.
     pub(super) service: Option<Arc<ServiceHost>>,
     pub(super) disk: Arc<DiskProbe>,
+    pub(super) clocks: Arc<Clocks>,
     pub(super) leads: bool,
     /// Whether the cluster's pipeline list records that the pipeline has events.
     pub(super) has_events: bool,
@@ -87,6 +89,9 @@ impl Host for Program {
     fn readiness(&self) -> Readiness {
         if let Some(problem) = self.disk.problem(Instant::now()) {
             return Readiness::Barred(problem);
+        }
+        if self.clocks.verdict() == Verdict::Wrong {
+            return Readiness::Barred("its clock is far from those of the other servers".to_owned());
         }
         match (&self.service, &self.definition.service) {
             (Some(service), _) => service.readiness(self.leads),

@@ -12,6 +12,7 @@
 //! | `balance`, `promotion` | spreads the leaders; makes this server the leader |
 //! | `probe`, `scrub`, `compare` | whether the disk responds, its files are intact, and the replicas agree |
 //! | `wire`, `dispatch` | the kinds of requests between servers, and the code that responds to each |
+//! | `clocks` | whether this server's clock agrees with the others |
 //! | `relay` | events for pipelines that other servers lead |
 //! | `leaders_alerts` | fetches the alerts of the pipelines that other servers lead |
 //!
@@ -20,6 +21,7 @@
 //! match.
 
 mod balance;
+mod clocks;
 mod compare;
 mod disk;
 mod dispatch;
@@ -78,6 +80,7 @@ pub(crate) struct Cluster {
     pub(crate) membership: Membership,
     pipelines: Arc<Pipelines>,
     disk: Arc<DiskProbe>,
+    clocks: Arc<clocks::Clocks>,
     /// The observer provides them. It is created after the cluster.
     own_alerts: OnceLock<leaders_alerts::OwnAlerts>,
     /// Every publish request takes this lock, so never block while holding it.

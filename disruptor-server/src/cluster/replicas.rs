@@ -184,6 +184,7 @@ impl Cluster {
         let program = Program {
             service,
             disk: Arc::clone(&self.disk),
+            clocks: Arc::clone(&self.clocks),
             leads: false,
             pipelines,
             definition,

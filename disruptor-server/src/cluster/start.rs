@@ -42,6 +42,7 @@ impl Cluster {
             pipelines,
             settings,
             disk: Arc::default(),
+            clocks: Arc::default(),
             own_alerts: OnceLock::new(),
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
@@ -108,6 +109,7 @@ impl Cluster {
     ///
     /// - `cluster-gossip` gossips this server's roles, and spreads the leaders over the servers.
     /// - `cluster-disk` probes the disk.
+    /// - `cluster-clocks` reads the other servers' clocks.
     /// - `cluster-service` checks a service's outputs. Each service has such a thread.
     /// - `cluster-pipelines` follows the cluster's list of pipelines, and adds this server's pipelines to it.
     fn start_threads(self: &Arc<Self>) -> Result<(), Error> {
@@ -122,6 +124,10 @@ impl Cluster {
         let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());
         self.repeat("cluster-disk", move |_| {
             probe();
+            thread::sleep(INTERVAL);
+        })?;
+        self.repeat("cluster-clocks", |cluster| {
+            cluster.clocks.read(cluster);
             thread::sleep(INTERVAL);
         })?;
         for host in self.pipelines.kinds().services.all() {

@@ -17,6 +17,7 @@ use std::{fmt, fs};
 
 use disruptor_cluster::{membership, replication};
 
+use super::clocks::{MAX_GAP, Verdict};
 use super::{Cluster, Replica};
 use crate::pipelines::moved_aside_from;
 use crate::util::lock;
@@ -33,6 +34,8 @@ pub(super) enum Warning {
     LocalNamesake { pipeline: String },
     /// A server that votes is away, although gossip doesn't report it as down.
     AbsentVoter { voter: String },
+    /// This server's clock is far from others.
+    Clock(Verdict),
 }
 
 /// The text names the cause and the remedy. It also identifies the alert, so it must not change while the
@@ -51,6 +54,12 @@ impl fmt::Display for Warning {
                 "the voter `{voter}` is stopped or can't be reached, so the cluster survives one failure less; \
                  start it, or replace it"
             ),
+            Self::Clock(Verdict::Wrong) => write!(
+                f,
+                "this server's clock is more than {MAX_GAP:?} from those of the others, so it leads nothing; \
+                 set the clock"
+            ),
+            Self::Clock(_) => write!(f, "the servers' clocks are more than {MAX_GAP:?} apart; set them"),
         }
     }
 }
@@ -99,6 +108,7 @@ impl Cluster {
         for voter in findings.absent_voters.older_than(RESTART_TIME) {
             warnings.push(Warning::AbsentVoter { voter });
         }
+        warnings.extend(Some(self.clocks.verdict()).filter(|it| *it != Verdict::Right).map(Warning::Clock));
         warnings
     }
 

@@ -35,6 +35,9 @@ pub(super) const CHECK_DEFINITION: u8 = 9;
 /// The build of a service's standby: `service/builds`.
 pub(super) const BUILD: u8 = 10;
 
+/// The receiver's time: `clocks`.
+pub(super) const CLOCK: u8 = 11;
+
 /// Returns a request or a response for another server: the byte `kind`, followed by `value`, which is encoded
 /// with `postcard`.
 pub(super) fn message(kind: u8, value: &impl serde::Serialize) -> Vec<u8> {

@@ -1,0 +1,97 @@
+//! Compares this server's clock with those of the others.
+//!
+//! A request is only [`wire::CLOCK`]. The response is the `SystemTime`, encoded with `postcard`.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant, SystemTime};
+
+use super::{Cluster, wire};
+use crate::util::lock;
+
+/// Clocks that are closer than this agree.
+pub(super) const MAX_GAP: Duration = Duration::from_secs(10);
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const READING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An absent server still counts for this long, so that two others can tell which of them is wrong.
+const READING_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The last reading of each other server's clock. They age by the monotonic clock, so that a jump of this
+/// server's clock shows at once.
+#[derive(Default)]
+pub(super) struct Clocks(Mutex<BTreeMap<String, (SystemTime, Instant)>>);
+
+/// How this server's clock compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Right,
+    /// A majority agrees on another time.
+    Wrong,
+    /// No majority agrees.
+    Disputed,
+}
+
+impl Clocks {
+    pub(super) fn verdict(&self) -> Verdict {
+        let readings = lock(&self.0);
+        let others = readings.values().filter_map(|(time, at)| time.checked_add(at.elapsed()));
+        judge(SystemTime::now(), &others.collect::<Vec<_>>())
+    }
+
+    /// Reads the clocks whose readings are old.
+    pub(super) fn read(&self, cluster: &Cluster) {
+        lock(&self.0).retain(|_, (_, at)| at.elapsed() < READING_LIFETIME);
+        for server in cluster.raft.connected_nodes() {
+            if server == cluster.node()
+                || lock(&self.0).get(&server).is_some_and(|(_, at)| at.elapsed() < READING_INTERVAL)
+            {
+                continue;
+            }
+            let asked_at = Instant::now();
+            if let Ok(Some(response)) = cluster.raft.request(&server, vec![wire::CLOCK], REQUEST_TIMEOUT)
+                && let Ok(time) = postcard::from_bytes(&response)
+                // This process may have been stopped meanwhile.
+                && asked_at.elapsed() < REQUEST_TIMEOUT
+            {
+                lock(&self.0).insert(server, (time, asked_at));
+            }
+        }
+    }
+}
+
+fn judge(own: SystemTime, others: &[SystemTime]) -> Verdict {
+    let has_majority = |time: &SystemTime| {
+        let agrees =
+            |other: &&SystemTime| time.duration_since(**other).unwrap_or_else(|it| it.duration()) < MAX_GAP;
+        2 * others.iter().chain([&own]).filter(agrees).count() > others.len() + 1
+    };
+    if has_majority(&own) {
+        Verdict::Right
+    } else if others.iter().any(has_majority) {
+        Verdict::Wrong
+    } else {
+        Verdict::Disputed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_proves_a_clock_wrong() {
+        let at = |seconds: &u64| SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds);
+        for (others, verdict) in [
+            (&[][..], Verdict::Right),
+            (&[105, 900], Verdict::Right),
+            (&[900, 905], Verdict::Wrong),
+            (&[100, 0, 1, 2], Verdict::Wrong),
+            (&[900], Verdict::Disputed),
+            (&[0, 900], Verdict::Disputed),
+        ] {
+            assert_eq!(judge(at(&100), &others.iter().map(at).collect::<Vec<_>>()), verdict, "{others:?}");
+        }
+    }
+}
