@@ -143,7 +143,8 @@ pub enum PublishError {
     /// The queue is full, because the disk is slower than the publishers.
     #[error("the stream's queue is full: publish later, or use `publish`, which waits")]
     Full,
-    /// The [memory budget](crate::memory) has no room for more ids or idempotency keys.
+    /// The [memory budget](crate::memory) has no room for more ids or idempotency keys. Only a stream whose
+    /// [`id_time`](crate::Options::id_time) is zero fails like this. Others move their ids to the disk.
     #[error("the memory budget has no room for more ids: raise the budget, or use shorter ids")]
     TooManyIds,
     /// The stream can't tell whether an earlier event has this id or idempotency key, because a file can't be

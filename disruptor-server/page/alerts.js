@@ -29,6 +29,7 @@ const LABELS = {
   unavailable: "takes no events",
   disk: "disk is nearly full",
   system_limit: "is near a limit of the OS",
+  memory: "is short of memory",
   damaged: "has a damaged file",
   replicas_differ: "has replicas that differ",
   configuration: "conflicts with the configuration",

@@ -30,6 +30,8 @@ pub(crate) struct App {
     pub(crate) memory: Budget,
     /// Limits how many readers run filters at the same time, because each of them blocks a thread.
     pub(crate) filtering: Arc<Semaphore>,
+    /// Held while a page of dead letters is built, because the budget counts a page only once it is complete.
+    pub(crate) listing_letters: Arc<tokio::sync::Mutex<()>>,
     /// Held from the check of a definition's revision until the definition has been replaced.
     pub(crate) editing: Mutex<()>,
     /// For requests that are forwarded to other servers.
@@ -120,6 +122,7 @@ impl App {
         Self {
             filtering: Arc::new(Semaphore::new(max_filtering_readers)),
             memory: pipelines.kinds().memory().clone(),
+            listing_letters: Arc::default(),
             pipelines,
             cluster,
             observer,

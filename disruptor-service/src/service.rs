@@ -189,14 +189,19 @@ impl<D: Declaration> Service<D> {
         (status.phase, status.failure.as_ref().map(|failure| failure.kind))
     }
 
-    /// Returns true if a query would have to wait for the recovery.
+    /// Returns true if a query would have to wait for the recovery, or for the entry `after`.
     #[doc(hidden)]
     #[must_use]
-    pub fn delays_queries(&self) -> bool {
-        // `queried_ports` also returns `Recovering` until the given entry is processed. So pass a sequence
-        // that always counts as processed.
-        let before_every_entry = -1;
-        matches!(self.0.shared.queried_ports(before_every_entry), Err(CallError::Recovering))
+    pub fn delays_queries(&self, after: Sequence) -> bool {
+        matches!(self.0.shared.queried_ports(after), Err(CallError::Recovering))
+    }
+
+    /// Returns the likely size of the next encoded replies, or `None` before the first reply.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn expected_reply_bytes(&self) -> Option<usize> {
+        self.0.shared.signals.expected_reply_bytes()
     }
 
     /// Returns the monitor of the declared stages, while they run. Its cursors count the ring's slots rather

@@ -104,7 +104,11 @@ impl Consumer {
             return Ok(());
         }
         self.prune_expired_outcomes(named)?;
-        if lock(&named.exceptions).try_reserve(outcome) { Ok(()) } else { Err(Error::TooManyOutcomes) }
+        if lock(&named.exceptions).try_reserve(outcome) {
+            return Ok(());
+        }
+        self.memory().note_shortage(crate::memory::Use::Outcomes);
+        Err(Error::TooManyOutcomes)
     }
 
     /// Drops from `named.exceptions` the outcomes of events that retention has removed.

@@ -25,7 +25,7 @@ mod upkeep;
 use std::cmp::Reverse;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
@@ -68,6 +68,8 @@ pub(crate) struct IdIndex {
     max_filter_bytes: usize,
     /// The files cover the events below this sequence.
     end: Arc<AtomicI64>,
+    /// Set by the table of recent ids when the memory budget has no room for the unsaved ones.
+    wants_save: Arc<AtomicBool>,
     /// Only the journal's writer uses this, once the stream is open.
     unsaved: Mutex<Unsaved>,
     /// Whether the file `first` is written. Held while it is replaced.
@@ -139,6 +141,7 @@ impl IdIndex {
             ids_per_file: ids_per_file.clamp(MIN_UNSAVED_IDS, MAX_UNSAVED_IDS),
             max_filter_bytes: options.memory.share(Use::OldIds) / 2,
             end: Arc::new(Sequence::MAX.into()),
+            wants_save: Arc::default(),
             unsaved: Mutex::default(),
             has_first_file: Mutex::default(),
             runs: Mutex::new(Runs { list: Vec::new(), reservation }),
@@ -214,6 +217,11 @@ impl IdIndex {
     /// Returns a handle to `end`.
     pub(crate) fn shared_end(&self) -> Arc<AtomicI64> {
         Arc::clone(&self.end)
+    }
+
+    /// Returns the flag that makes the next write save the new ids, or `None` if the index is off.
+    pub(crate) fn save_request(&self) -> Option<Arc<AtomicBool>> {
+        self.is_on().then(|| Arc::clone(&self.wants_save))
     }
 
     fn set_end(&self, end: Sequence) {
@@ -322,11 +330,15 @@ impl Appender<'_> {
     /// whether a file was written. Fails only if several saves in a row have failed.
     pub(crate) fn save_if_due(&mut self, next: Sequence) -> Result<bool, Error> {
         let Self { index, unsaved } = self;
-        let is_due = unsaved.ids >= index.ids_per_file || unsaved.bytes >= MAX_UNSAVED_BYTES;
+        // Relaxed: the flag guards no other data.
+        let is_wanted = unsaved.ids > 0 && index.wants_save.load(Ordering::Relaxed);
+        let is_due = is_wanted || unsaved.ids >= index.ids_per_file || unsaved.bytes >= MAX_UNSAVED_BYTES;
         if !(is_due || unsaved.failures >= MAX_FAILURES) || next <= index.end() {
             return Ok(false);
         }
         (unsaved.ids, unsaved.bytes) = (0, 0);
+        // Relaxed: the flag guards no other data.
+        index.wants_save.store(false, Ordering::Relaxed);
         let has_had_ids =
             !unsaved.records.is_empty() || *lock(&index.has_first_file) || !lock(&index.runs).list.is_empty();
         if has_had_ids {

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::task::Waker;
+use std::time::{Duration, Instant};
 
 /// The purpose of a reservation. Each purpose may use only a share of the budget. The shares add up to more
 /// than the budget, so the total is limited as well.
@@ -43,6 +44,13 @@ pub enum Use {
     Outcomes,
     /// The records that a leader hasn't replicated yet, and the records that a standby caches.
     Replication,
+    /// Large inputs and replies in the slots of a service's ring.
+    Slots,
+    /// What a service keeps until its clients or other services have it: replies for retries, private
+    /// messages, and the messages of channels.
+    Replies,
+    /// The events that consumer groups have read, and haven't finished.
+    Leases,
 }
 
 struct Share {
@@ -52,7 +60,7 @@ struct Share {
 }
 
 /// Every purpose in the order of its declaration, with its share of the budget.
-const USES: [Share; 15] = [
+const USES: [Share; 18] = [
     Share { purpose: Use::Connections, name: "connections", sixteenths: 13 },
     Share { purpose: Use::Buffers, name: "buffers", sixteenths: 1 },
     Share { purpose: Use::SmallRequests, name: "small_requests", sixteenths: 2 },
@@ -68,6 +76,9 @@ const USES: [Share; 15] = [
     Share { purpose: Use::Filters, name: "filters", sixteenths: 4 },
     Share { purpose: Use::Outcomes, name: "outcomes", sixteenths: 4 },
     Share { purpose: Use::Replication, name: "replication", sixteenths: 2 },
+    Share { purpose: Use::Slots, name: "slots", sixteenths: 2 },
+    Share { purpose: Use::Replies, name: "replies", sixteenths: 4 },
+    Share { purpose: Use::Leases, name: "leases", sixteenths: 4 },
 ];
 
 /// Each purpose is guaranteed `limit / GUARANTEE_DIVISOR` bytes, even if other purposes have reserved the
@@ -78,6 +89,13 @@ const GUARANTEE_DIVISOR: usize = 32;
 /// When memory is released, the search through a purpose's waiters stops after skipping this many waiters
 /// that don't fit. Otherwise, serving thousands of waiting readers would take quadratic time.
 const MAX_SKIPPED_WAITERS: usize = 64;
+
+/// A shortage counts as contention for this long. Whoever was refused will probably try again, and the
+/// holders of the memory look for contention only every few seconds.
+const CONTENTION_TIME: Duration = Duration::from_secs(5);
+
+/// A shortage is reported for this long.
+const SHORTAGE_TIME: Duration = Duration::from_secs(15);
 
 impl Use {
     /// Returns the name that metrics use.
@@ -97,6 +115,8 @@ pub struct Usage {
     pub used_bytes: Vec<(Use, usize)>,
     /// The number of reservations that are waiting for memory.
     pub waiting: usize,
+    /// The purposes that have had a [shortage](super::Budget::note_shortage) in the last 15 seconds.
+    pub shortages: Vec<Use>,
 }
 
 impl Usage {
@@ -131,6 +151,7 @@ pub(super) struct Accounting {
     /// The waiters for each purpose, keyed by ticket, so that the oldest waiter comes first.
     waiters: [BTreeMap<u64, (Resize, Waker)>; USES.len()],
     last_ticket: u64,
+    last_shortages: [Option<Instant>; USES.len()],
     /// The waiters that must be woken once the lock is released.
     granted: Vec<Waker>,
 }
@@ -146,11 +167,21 @@ impl Accounting {
     }
 
     pub(super) fn usage(&self) -> Usage {
+        let purposes = USES.iter().map(|share| share.purpose);
         Usage {
             limit_bytes: self.limit,
-            used_bytes: USES.iter().map(|share| share.purpose).zip(self.used).collect(),
+            used_bytes: purposes.clone().zip(self.used).collect(),
             waiting: self.waiters.iter().map(BTreeMap::len).sum(),
+            shortages: purposes.filter(|purpose| self.was_short_within(*purpose, SHORTAGE_TIME)).collect(),
         }
+    }
+
+    pub(super) fn note_shortage(&mut self, purpose: Use) {
+        self.last_shortages[purpose as usize] = Some(Instant::now());
+    }
+
+    fn was_short_within(&self, purpose: Use, time: Duration) -> bool {
+        self.last_shortages[purpose as usize].is_some_and(|last| last.elapsed() < time)
     }
 
     /// Returns the highest total since the last call, and begins a new measurement at the current total.
@@ -171,7 +202,7 @@ impl Accounting {
     }
 
     pub(super) fn is_contended(&self, purpose: Use) -> bool {
-        !self.waiters[purpose as usize].is_empty()
+        !self.waiters[purpose as usize].is_empty() || self.was_short_within(purpose, CONTENTION_TIME)
     }
 
     /// Whether a reservation may grow now.

@@ -64,6 +64,12 @@ impl Budget {
         self.read_if_limited(Accounting::usage).unwrap_or_else(|| Accounting::new(usize::MAX).usage())
     }
 
+    /// Records that something was refused, dropped or held back for lack of memory for this purpose. A failed
+    /// reservation alone isn't a shortage, because most callers can do without the memory.
+    pub fn note_shortage(&self, purpose: Use) {
+        self.change_if_limited(|accounting| accounting.note_shortage(purpose));
+    }
+
     /// Returns the highest total since the previous call.
     #[must_use]
     pub fn take_peak_bytes(&self) -> usize {
@@ -146,7 +152,12 @@ impl Account {
         self.budget.read_if_limited(|accounting| accounting.used(purpose)).unwrap_or(0)
     }
 
-    /// Whether any reservation for this purpose is waiting for memory.
+    /// Calls [`Budget::note_shortage`].
+    pub fn note_shortage(&self, purpose: Use) {
+        self.budget.note_shortage(purpose);
+    }
+
+    /// Whether any reservation for this purpose is waiting for memory, or there has just been a shortage.
     #[must_use]
     pub fn is_contended(&self, purpose: Use) -> bool {
         self.budget.read_if_limited(|accounting| accounting.is_contended(purpose)).unwrap_or(false)

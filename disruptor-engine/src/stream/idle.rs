@@ -23,7 +23,7 @@ use disruptor_runtime::Sequence;
 use super::state::{Idle, State};
 use super::{Stream, StreamCore};
 use crate::idle::{CROWDED_TIMEOUT, Permit};
-use crate::lock::lock;
+use crate::lock::{lock, try_lock};
 use crate::{IdlePolicy, PublishError, system};
 
 /// After a publisher wakes a stream, the stream waits at least this long for that publisher's event.
@@ -278,6 +278,10 @@ impl StreamCore {
         self.update_retention();
         // Free memory and files. The hook from `Stream::on_idle` lets the stream's user do the same.
         self.window.clear();
+        // A publisher may hold the ids while it waits for the stream to wake.
+        if let Some(mut ids) = try_lock(&self.ids) {
+            ids.release_indexed_keys();
+        }
         std::mem::take(&mut *lock(&self.recent_times));
         self.in_flight.release_memory();
         self.consumers.close_files();

@@ -13,13 +13,14 @@
 use std::collections::{VecDeque, hash_map};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
 use disruptor_runtime::Sequence;
 use foldhash::HashMap;
 
 use crate::envelope::{Event, Message};
 use crate::error::PublishError;
+use crate::id_index::IdIndex;
 use crate::id_notes::PlainId;
 use crate::idempotency::{IdempotencyKey, Next, Position, split_number};
 use crate::memory::{Account, Reservation, Use};
@@ -50,6 +51,8 @@ pub(crate) struct Ids {
     adopted: VecDeque<(Sequence, Arc<str>)>,
     /// The index has the keys of the events below this sequence.
     indexed_end: Arc<AtomicI64>,
+    /// Asks the index to save its new keys early. `None` if the index is off.
+    wants_save: Option<Arc<AtomicBool>>,
     /// The number of events in all entries.
     event_count: usize,
     window: Sequence,
@@ -216,6 +219,7 @@ impl Ids {
             expiry_queue: VecDeque::new(),
             adopted: VecDeque::new(),
             indexed_end: Arc::new(Sequence::MAX.into()),
+            wants_save: None,
             event_count: 0,
             window,
             last_plain: None,
@@ -229,9 +233,9 @@ impl Ids {
         Self { reservation: account.empty(Use::Ids), ..self }
     }
 
-    /// Keeps each key until `indexed_end` has passed its last event.
-    pub(crate) fn indexed_below(self, indexed_end: Arc<AtomicI64>) -> Self {
-        Self { indexed_end, ..self }
+    /// Keeps each key until `index` has its last event.
+    pub(crate) fn indexed_by(self, index: &IdIndex) -> Self {
+        Self { indexed_end: index.shared_end(), wants_save: index.save_request(), ..self }
     }
 
     fn held_bytes(&self) -> usize {
@@ -241,23 +245,30 @@ impl Ids {
     }
 
     /// Makes sure that there is memory for more ids, or returns `TooManyIds`. `evictable_end` returns the
-    /// sequence below which ids may be evicted for that.
+    /// sequence below which ids may be evicted for that. A stream with an index never fails here.
     pub(crate) fn make_room(&mut self, evictable_end: impl FnOnce() -> Sequence) -> Result<(), PublishError> {
-        let used_bytes = self.held_bytes();
-        // Every stream may store a few ids, no matter how much memory other streams use.
-        let allowed_bytes = self.reservation.bytes().max(RESERVATION_STEP_BYTES);
-        if used_bytes < allowed_bytes {
-            return Ok(());
-        }
-        let has_grown = self.reservation.try_resize(used_bytes + RESERVATION_STEP_BYTES);
-        if has_grown {
+        if self.wants_save.is_some() || self.try_reserve_more() {
             return Ok(());
         }
         // The budget has no room, so new ids can only reuse the memory of evictable ones. Evicting any others
         // would let duplicates through.
+        let used_bytes = self.held_bytes();
         self.evict_below(evictable_end());
-        let has_freed_memory = self.held_bytes() < used_bytes;
-        if has_freed_memory { Ok(()) } else { Err(PublishError::TooManyIds) }
+        self.correct_reservation();
+        if self.held_bytes() < used_bytes {
+            return Ok(());
+        }
+        self.reservation.account().note_shortage(Use::Ids);
+        Err(PublishError::TooManyIds)
+    }
+
+    /// Returns whether the reservation has room for another id, after enlarging it if necessary.
+    #[inline]
+    fn try_reserve_more(&mut self) -> bool {
+        let used_bytes = self.held_bytes();
+        // Every stream may store a few ids, no matter how much memory other streams use.
+        let allowed_bytes = self.reservation.bytes().max(RESERVATION_STEP_BYTES);
+        used_bytes < allowed_bytes || self.reservation.try_resize(used_bytes + RESERVATION_STEP_BYTES)
     }
 
     pub(crate) fn window(&self) -> Sequence {
@@ -560,6 +571,31 @@ impl Ids {
         // Acquire: pairs with the Release in `IdIndex::set_end`.
         let indexed_end = self.indexed_end.load(Ordering::Acquire);
         self.evict_below(indexed_end.min(sequence - self.window + 1));
+        if self.wants_save.is_some() && !self.try_reserve_more() {
+            // The index can stand in for the table. Until its next save, the table exceeds the budget by the
+            // keys that are on their way to the journal, which the queue limits.
+            self.evict_below(indexed_end.min(sequence));
+            if let Some(wants_save) = &self.wants_save
+                && self.held_bytes() >= RESERVATION_STEP_BYTES
+            {
+                // Relaxed: the flag guards no other data.
+                wants_save.store(true, Ordering::Relaxed);
+            }
+        }
+        self.correct_reservation();
+    }
+
+    /// Evicts the idempotency keys that the index has. Plain ids stay, because `kept_ids` saves them from
+    /// this table.
+    pub(super) fn release_indexed_keys(&mut self) {
+        if self.wants_save.is_none() {
+            return;
+        }
+        // Acquire: pairs with the Release in `IdIndex::set_end`.
+        let end = self.indexed_end.load(Ordering::Acquire);
+        self.keys.retain(|_, entry| entry.origin != Origin::Key || entry.last.sequence >= end);
+        self.recount();
+        self.correct_reservation();
     }
 
     /// Evicts the keys whose last event is below `end`.
@@ -569,7 +605,6 @@ impl Ids {
             self.key_bytes -= key.len();
             self.evict(key, queued_sequence);
         }
-        self.correct_reservation();
     }
 
     /// Evicts a key, unless it has got newer events than `queued_sequence`. It was queued again for those.
@@ -582,19 +617,28 @@ impl Ids {
         }
     }
 
-    /// Resizes the reservation to the memory in use, if the two differ by much. They drift apart when ids are
-    /// added without a matching call of `make_room`: in a large batch, during a restart, and on a standby.
+    /// Resizes the reservation to the memory in use, if the two differ by much, and frees the room that
+    /// evicted keys have left.
     #[inline]
     fn correct_reservation(&mut self) {
-        let used_bytes = self.held_bytes();
-        if used_bytes.abs_diff(self.reservation.bytes()) > RESERVATION_STEP_BYTES {
+        let (used_bytes, reserved_bytes) = (self.held_bytes(), self.reservation.bytes());
+        if used_bytes > reserved_bytes + RESERVATION_STEP_BYTES {
             self.reservation.resize(used_bytes);
+        } else if reserved_bytes > used_bytes + 2 * RESERVATION_STEP_BYTES {
+            self.reservation.resize(used_bytes);
+            self.keys.shrink_to(2 * self.keys.len());
+            self.expiry_queue.shrink_to(4 * self.expiry_queue.len());
         }
     }
 
     /// Forgets lost events: those with this sequence or a later one.
     pub(crate) fn forget_from(&mut self, next: Sequence) {
         self.keys.retain(|_, entry| entry.forget_from(next));
+        self.recount();
+    }
+
+    /// Derives the counts and the expiry queue from `keys`.
+    fn recount(&mut self) {
         self.event_count = self.keys.values().map(Entry::event_count).sum();
         self.expiry_queue =
             self.keys.iter().map(|(key, entry)| (entry.last.sequence, Arc::clone(key))).collect();

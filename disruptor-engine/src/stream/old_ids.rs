@@ -85,12 +85,11 @@ impl StreamCore {
         Ok(old)
     }
 
-    /// Returns the sequence below which ids may leave the table early, because the memory budget is full.
+    /// Returns the sequence below which ids may leave the table of a stream without an index.
     pub(super) fn evictable_ids_end(&self) -> Sequence {
-        let window_start = || self.next_sequence() - self.options.id_window + 1;
-        let end = if self.id_index.is_on() { self.id_index.end() } else { window_start() };
+        let window_start = self.next_sequence() - self.options.id_window + 1;
         // A restart would forget the id of a removed event anyway, unless `keep_ids` saves it.
-        end.max(self.tail().first_sequence().unwrap_or(0))
+        window_start.max(self.tail().first_sequence().unwrap_or(0))
     }
 
     /// Prepares the index for the writer's next events, which begin at `next`.

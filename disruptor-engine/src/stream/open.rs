@@ -158,8 +158,7 @@ fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts,
     let next = tail.durable();
     let id_index = IdIndex::open(directory, options, tail)?;
     id_index.remove_expired(tail);
-    let mut ids =
-        Ids::new(options.id_window).charged_to(&options.memory).indexed_below(id_index.shared_end());
+    let mut ids = Ids::new(options.id_window).charged_to(&options.memory).indexed_by(&id_index);
     // `findings` collects the damage and the repairs that turn up while the files are read.
     let findings = options.findings.clone().unwrap_or_default();
     let timers = Timers::open_or_rebuild(directory, tail.first_sequence()?, &findings)?;

@@ -113,6 +113,8 @@ pub enum AlertKind {
     ReplicasDiffer,
     /// A pipeline's entry in the configuration isn't in effect, or one of its stages isn't allowed.
     Configuration,
+    /// The memory budget has just made the server refuse requests, drop stored replies, or hold back events.
+    Memory,
     /// A value that this version doesn't know. Servers never send it.
     #[default]
     #[serde(other)]

@@ -90,14 +90,23 @@ fn budget_part(bytes: usize) -> Use {
 }
 
 /// Resizes a reservation. Returns false if the budget has no room for this size within [`MEMORY_TIMEOUT`].
-async fn resize_patiently(reservation: &mut Reservation, bytes: usize) -> bool {
+pub(super) async fn resize_patiently(reservation: &mut Reservation, bytes: usize) -> bool {
     reservation.try_resize(bytes) || timeout(MEMORY_TIMEOUT, reservation.resize_async(bytes)).await.is_ok()
 }
 
 /// Records that a request was rejected for lack of memory, and returns the error response.
 pub(super) fn refuse_for_memory(app: &App, detail: &str) -> ApiError {
+    count_refusal(app);
+    memory_full(detail)
+}
+
+pub(super) fn count_refusal(app: &App) {
     // Relaxed: the counter guards no other data.
     app.counters.refused_for_memory.fetch_add(1, Ordering::Relaxed);
+    app.memory.note_shortage(Use::Requests);
+}
+
+pub(super) fn memory_full(detail: &str) -> ApiError {
     ApiError::later(detail)
         .code(Code::MemoryFull)
         .help("retry later; if this persists, raise `server.memory`")
@@ -125,7 +134,7 @@ impl<'a> BodyMemory<'a> {
         Self { decompression: decompressor.map(reserve), ..self }
     }
 
-    fn account(&self) -> Account {
+    pub(super) fn account(&self) -> Account {
         self.app.memory.account(self.pipeline).with_client(self.caller.address)
     }
 

@@ -122,11 +122,12 @@ pub(super) async fn list(
 ) -> Result<Response, ApiError> {
     let hosted = find(&app, &pipeline)?;
     let is_one_object = prefers_json(&headers);
-    let read_body = move || -> Result<Bytes, ApiError> {
+    let turn = Arc::clone(&app.listing_letters).lock_owned().await;
+    let read_body = move || -> Result<_, ApiError> {
         let lines = read_lines(&hosted, &query)?;
-        Ok(if is_one_object { to_page(&lines) } else { lines })
+        Ok((if is_one_object { to_page(&lines) } else { lines }, turn))
     };
-    let body = blocking(read_body).await??;
+    let (body, _turn) = blocking(read_body).await??;
     let media = if is_one_object { "application/json" } else { "application/x-ndjson" };
     Ok(([(CONTENT_TYPE, HeaderValue::from_static(media))], body).into_response())
 }

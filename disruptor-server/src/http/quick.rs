@@ -84,6 +84,7 @@ where
         timer,
         last_request: Instant::now(),
         incomplete_since: None,
+        send_timeout: None,
     };
     let mut gather = Gather::default();
     let mut advance = |gather: &mut Gather, context: &mut Context<'_>| path.advance(gather, context);
@@ -127,6 +128,8 @@ struct FastPath<'a, S> {
     last_request: Instant,
     /// Since when the input has held only a part of a request.
     incomplete_since: Option<Instant>,
+    /// Present while the socket has no room for a response that holds reserved memory.
+    send_timeout: Option<BoxFuture<'static, ()>>,
 }
 
 impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
@@ -151,6 +154,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 // The socket is full.
                 Poll::Pending => false,
             };
+            if is_output_empty {
+                self.send_timeout = None;
+            }
             let has_made_room = was_full && is_output_empty;
             // Once a request has finished, another may start. Once `output` has room, more responses fit.
             if has_responses || has_made_room {
@@ -174,6 +180,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             if self.input.has_ended || self.app.is_stopping() {
                 return Poll::Ready(Ending::AllAnswered);
             }
+        }
+        if let Some(unsent) = self.output.unsent() {
+            let start_timeout = || Box::pin(unsent.clone().stalled(self.max_pause)) as _;
+            let timeout = self.send_timeout.get_or_insert_with(start_timeout);
+            return timeout.as_mut().poll(context).map(|()| Ending::ClientNotReading);
         }
         self.poll_deadline(is_output_empty, context)
     }

@@ -27,9 +27,11 @@ mod platform {
         // Never exceed glibc's default limit of eight arenas per CPU.
         let max_arenas = 8 * std::thread::available_parallelism().map_or(1, usize::from);
         let arenas = (limit_bytes / ARENA_BYTES).clamp(1, max_arenas);
+        // The budget doesn't count free memory in an arena, so a small budget can afford less of it.
+        let part_of_budget = |divisor: usize| c_int::try_from(limit_bytes / divisor).unwrap_or(c_int::MAX);
         let settings = [
-            (M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES),
-            (M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES),
+            (M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES.min(part_of_budget(128))),
+            (M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES.min(part_of_budget(16))),
             (M_ARENA_MAX, c_int::try_from(arenas).unwrap_or(c_int::MAX)),
         ];
         for (parameter, value) in settings {

@@ -32,6 +32,7 @@ use disruptor_api::{Alert, AlertOverrides, HealthStatus, Overview, PipelineState
 use disruptor_cluster::membership;
 use disruptor_cluster::replication::Role;
 use disruptor_engine::config::ConfigError;
+use disruptor_engine::memory::Budget;
 use disruptor_engine::system::LimitUse;
 use disruptor_runtime::Monitor;
 
@@ -58,6 +59,7 @@ const HISTORY_FILE: &str = "history.json";
 pub(crate) struct Observer {
     pipelines: Arc<Pipelines>,
     cluster: Option<Arc<Cluster>>,
+    memory: Budget,
     embedded: Mutex<Embedded>,
     /// Loaded on first use, because reading a large server's history file would delay startup.
     pub(crate) history: LazyLock<Mutex<History>, Box<dyn FnOnce() -> Mutex<History> + Send>>,
@@ -95,6 +97,7 @@ impl Observer {
     pub(crate) fn open(pipelines: Arc<Pipelines>, cluster: Option<Arc<Cluster>>, embedded: Embedded) -> Self {
         let path = pipelines.directory().join(HISTORY_FILE);
         Self {
+            memory: pipelines.kinds().memory().clone(),
             pipelines,
             cluster,
             embedded: Mutex::new(embedded),
@@ -214,6 +217,7 @@ impl Observer {
             unreadable_letters: letters.unreadable,
             space,
             limits,
+            shortages: self.memory.usage().shortages,
             configuration: self.pipelines.configuration_problems(),
             has_failed_reload: *lock(&self.has_failed_reload),
             standbys: cluster.standbys,

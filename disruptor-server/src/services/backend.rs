@@ -16,9 +16,10 @@ use disruptor_service::{
 use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;
 
+use super::answers::{Answers, Payer};
 use super::calls::Calls;
 use super::contract::ClientSchemas;
-use super::reply::{Answers, RequestError, Responding};
+use super::reply::{RequestError, Responding};
 
 pub(crate) type Connecting<'a> = BoxFuture<'a, Result<Box<dyn Calls>, CallError>>;
 
@@ -91,6 +92,8 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
         caller: Option<&Caller>,
         arrived: Instant,
     ) -> Result<Responding, RequestError>;
+    /// Returns the likely size of the next reply to a call.
+    fn expected_reply_bytes(&self) -> usize;
     /// Opens a client's connection, once the calls of its earlier connection are processed or lost.
     fn connect(&self, hello: Hello) -> Connecting<'_>;
     /// Returns the `types` of a welcome.
@@ -119,13 +122,15 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     /// repeated.
     fn changed(&self) -> Changed;
     fn query_names(&self) -> Vec<String>;
-    /// Starts the query with this name, or an unnamed one, for each of `bodies`. Fails at once if there is no
-    /// such query, if a body can't be parsed, or if a recovery would delay the answers.
+    /// Starts the query with this name, or an unnamed one, for as many of `bodies` as fit into one round.
+    /// Fails at once if there is no such query, if a body can't be parsed, or if a recovery would delay the
+    /// answers.
     fn query(
         &self,
         name: Option<&str>,
         bodies: &[&[u8]],
         caller: Option<&Caller>,
         limits: QueryLimits,
+        payer: Payer<'_>,
     ) -> Result<Responding<Answers>, RequestError>;
 }

@@ -25,7 +25,7 @@ use super::reply::RequestError;
 const MAX_KEPT_BYTES: usize = 256 << 10;
 
 /// The calls in flight are limited so that their replies take about this much memory.
-const MAX_REPLIES_BYTES: usize = 4 << 20;
+pub(crate) const MAX_REPLIES_BYTES: usize = 4 << 20;
 
 /// No private message has a lower sequence than this.
 const BEFORE_ALL_MESSAGES: Sequence = -1;
@@ -91,8 +91,12 @@ pub(crate) trait Calls: Send {
     fn let_service_send(&self, send: SendReplies);
     /// Whether `write_replies` has anything to write: an outcome or a private message.
     fn has_outcomes(&self) -> bool;
-    /// Returns the size of the buffers, and an estimate for the replies that wait in them.
+    /// Returns the size of the buffers, without the replies that wait in them.
     fn held_bytes(&self) -> usize;
+    /// Returns the likely size of each reply that isn't written yet.
+    fn reply_bytes(&self) -> usize;
+    /// Returns the number of outcomes that wait for room in the socket.
+    fn waiting_outcomes(&self) -> usize;
 }
 
 type Numbered<R> = (u64, Result<Answer<R>, Box<CallError>>);
@@ -276,7 +280,7 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn window(&self) -> usize {
-        (MAX_REPLIES_BYTES / self.average_reply_bytes.max(1)).clamp(1, self.credit())
+        (MAX_REPLIES_BYTES / self.reply_bytes().max(1)).clamp(1, self.credit())
     }
 
     fn is_retry(&self, number: u64) -> bool {
@@ -333,6 +337,9 @@ impl<D: Declaration> Calls for TypedCalls<D> {
     }
 
     fn discard_staged(&mut self) -> usize {
+        if self.staged_inputs.len() + self.retries_bytes > MAX_KEPT_BYTES {
+            self.connection.release_buffers();
+        }
         self.retries_bytes = 0;
         self.staged_inputs.clear();
         self.staged_inputs.shrink_to(MAX_KEPT_BYTES);
@@ -384,6 +391,9 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         // average stays.
         if let Some(average) = usize::checked_div(total_bytes, replies) {
             self.average_reply_bytes = average;
+            if total_bytes > MAX_KEPT_BYTES {
+                self.scratch = None;
+            }
         }
         (replies, None)
     }
@@ -404,6 +414,14 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             + self.retries_bytes
             + self.staged.capacity() * size_of::<Staged>()
             + self.outcomes.capacity() * size_of::<Numbered<D::Reply>>()
-            + self.outcomes.len() * self.average_reply_bytes
+    }
+
+    fn reply_bytes(&self) -> usize {
+        // A client that doesn't read has no average of its own.
+        self.average_reply_bytes.max(self.connection.expected_reply_bytes().unwrap_or(0))
+    }
+
+    fn waiting_outcomes(&self) -> usize {
+        self.outcomes.len()
     }
 }

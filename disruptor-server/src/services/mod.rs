@@ -10,6 +10,7 @@
 //! | `backend` | a served service with its types erased |
 //! | `formats`, `binary` | converts between the bodies of requests and the service's types |
 //! | `reply` | the reply to a call or a query, or why there is none |
+//! | `answers` | counts the answers to queries against the memory budget |
 //! | `calls` | the calls in flight on one client's connection |
 //! | `query_input` | what the function of a query takes |
 //! | `contract` | the service's types as OpenAPI |
@@ -21,6 +22,7 @@
 //! | `log_stages` | the lag and latency of `journal` and `replicate` |
 //! | `last_calls` | finds the last calls in a log |
 
+mod answers;
 mod backend;
 mod binary;
 mod calls;
@@ -46,15 +48,16 @@ use disruptor_api::{Definition, Problem};
 use disruptor_service::__private::Relay;
 use disruptor_service::{Channels, Phase};
 
+pub(crate) use answers::{Answers, Payer};
 pub(crate) use backend::{Action, Backend, Changed, QueryLimits};
-pub(crate) use calls::{Calls, Encoding, SessionState};
+pub(crate) use calls::{Calls, Encoding, MAX_REPLIES_BYTES, SessionState};
 pub(crate) use host::{Link, LogAccess, LogState, ServiceHost};
 pub(crate) use last_calls::find_last_calls;
 pub(crate) use log_stages::log_latencies;
 pub(crate) use ownership::write_protection;
 pub use query_input::{QueryInput, WithCaller};
 pub(crate) use replica::OutputsState;
-pub(crate) use reply::{Answers, Replied, RequestError, Responding};
+pub(crate) use reply::{Replied, RequestError, Responding};
 pub use served::Served;
 
 /// The outputs pipeline has the name of its service with this suffix.

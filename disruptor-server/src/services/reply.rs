@@ -9,8 +9,8 @@ use futures_util::future::BoxFuture;
 /// A request that the service has accepted.
 pub(crate) type Responding<T = Replied> = BoxFuture<'static, Result<T, RequestError>>;
 
-/// The replies to queries that have run together, in their order. Each becomes JSON only when it is taken.
-pub(crate) type Answers = Box<dyn Iterator<Item = Result<Replied, RequestError>> + Send>;
+/// A larger text gives up its spare capacity, because the memory budget counts only its length.
+const MAX_LOOSE_BYTES: usize = 8 << 10;
 
 /// The reply to a call or a query.
 #[derive(Debug)]
@@ -37,6 +37,9 @@ impl Replied {
         append_value(&mut text).map_err(|error| RequestError::Reply(sequence, error.into()))?;
         let value = start..text.len();
         text.extend_from_slice(b"}\n");
+        if text.len() > MAX_LOOSE_BYTES {
+            text.shrink_to_fit();
+        }
         Ok(Self { sequence, text, value })
     }
 
@@ -55,6 +58,8 @@ pub(crate) enum RequestError {
     NoQuery,
     /// The server stops before the entry for which a query waits.
     Stopping,
+    /// The memory budget has had no room for the answer to a query.
+    NoMemory,
     Service(CallError),
     /// The reply for this sequence can't be serialized.
     Reply(Sequence, BoxError),

@@ -13,24 +13,32 @@ use disruptor_runtime::{Monitor, Sequence};
 use disruptor_service::__private::{Body, Hello, RenewLease, WriteJson};
 use disruptor_service::{
     Answer, BoxError, CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation,
-    Keeps, Phase, Service, StageInfo, State, Status,
+    Keeps, Phase, Request, Service, StageInfo, State, Status,
 };
 use disruptor_topology::Topology;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::task::JoinSet;
 
+use super::answers::{Answers, Payer, Turns};
 use super::backend::{Action, Backend, Changed, Connecting, QueryLimits};
 use super::calls::{Calls, TypedCalls};
 use super::contract::{ClientQuery, ClientSchemas, QuerySchemas};
 use super::formats::{Formats, Syntax};
 use super::query_input::QueryInput;
-use super::reply::{Answers, Replied, RequestError, Responding};
+use super::reply::{Replied, RequestError, Responding};
 
 /// Parses the requests' bodies, and returns a future that runs the queries. Returns an error if a body isn't
 /// of the query's type. As closures, queries of different types fit into one list.
 type StartQuery<D> = Box<
-    dyn Fn(Service<D>, &[&[u8]], Option<&Caller>, QueryLimits) -> Result<Responding<Answers>, String>
+    dyn Fn(
+            Service<D>,
+            &[&[u8]],
+            Option<&Caller>,
+            QueryLimits,
+            Payer<'_>,
+        ) -> Result<Responding<Answers>, String>
         + Send
         + Sync,
 >;
@@ -124,8 +132,8 @@ impl<D: Declaration> Served<D> {
 
     /// Answers `POST …/query` with `read`, which receives a stage's state and the request's JSON.
     ///
-    /// The stage handles no calls while `read` runs. To learn who asks, let `read` take
-    /// [`WithCaller<Q>`](crate::WithCaller) instead of `Q`.
+    /// The stage handles no calls while `read` runs, and while its result is turned into JSON. To learn who
+    /// asks, let `read` take [`WithCaller<Q>`](crate::WithCaller) instead of `Q`.
     ///
     /// For several queries, use [`named_query`](Self::named_query). If you add several without a name, the
     /// last one whose type can be parsed from the body answers.
@@ -194,20 +202,19 @@ impl<D: Declaration> Served<D> {
         R: Serialize + Send + 'static,
     {
         let read = Arc::new(read);
-        let start: StartQuery<D> =
-            Box::new(move |service, bodies, caller, QueryLimits { after, timeout, arrived }| {
-                let read = Arc::clone(&read);
-                // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another
-                // query.
-                let queries = parse_queries::<Q>(bodies, caller)?;
-                Ok(Box::pin(async move {
-                    let request = service.request().arrived(arrived).after(after).timeout(timeout);
-                    let read_all = move |state: &S| queries.into_iter().map(|it| read(state, it)).collect();
-                    let Answer { sequence, value, .. } =
-                        request.query_async::<S, Vec<R>, STAGE>(read_all).await?;
-                    Ok(Box::new(value.into_iter().map(move |reply| to_json(sequence, &reply))) as Answers)
-                }))
-            });
+        let start: StartQuery<D> = Box::new(move |service, bodies, caller, limits, payer| {
+            let read = Arc::clone(&read);
+            // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another query.
+            let queries = parse_queries::<Q>(bodies, caller)?;
+            let answers = Answers::new(payer);
+            Ok(Box::pin(async move {
+                let read_round = move |state: &S, sequence| {
+                    answers.fill(queries.into_iter().map(|query| to_json(sequence, &read(state, query))))
+                };
+                let request = query_request(&service, limits);
+                Ok(request.query_with_sequence_async::<S, _, STAGE>(read_round).await?.value)
+            }))
+        });
         self.queries.push(AddedQuery { name, start, schemas: None });
         self
     }
@@ -283,23 +290,31 @@ impl<D: Declaration> Served<D> {
     {
         let read = Arc::new(read);
         let combine = Arc::new(combine);
-        let start: StartQuery<D> =
-            Box::new(move |service, bodies, caller, QueryLimits { after, timeout, arrived }| {
-                let read = Arc::clone(&read);
-                let combine = Arc::clone(&combine);
-                // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another
-                // query.
-                let queries = parse_queries::<Q>(bodies, caller)?;
-                Ok(Box::pin(async move {
-                    let request = service.request().arrived(arrived).after(after).timeout(timeout);
-                    let read_all = move |state: &S| Vec::from_iter(queries.iter().map(|it| read(state, it)));
-                    let Answer { sequence, value, .. } =
-                        request.query_workers_async::<S, _, STAGE>(read_all).await?;
-                    let mut workers = Vec::from_iter(value.into_iter().map(Vec::into_iter));
-                    let parts = std::iter::from_fn(move || workers.iter_mut().map(Iterator::next).collect());
-                    Ok(Box::new(parts.map(move |parts| to_json(sequence, &combine(parts)))) as Answers)
-                }))
-            });
+        let turns = Arc::new(Turns::new());
+        let start: StartQuery<D> = Box::new(move |service, bodies, caller, limits, payer| {
+            let (read, combine, turns) = (Arc::clone(&read), Arc::clone(&combine), Arc::clone(&turns));
+            // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another query.
+            let mut queries = parse_queries::<Q>(bodies, caller)?;
+            let answers = Answers::new(payer);
+            let run_round = async move {
+                // A query that waits for an entry mustn't keep the others from their turns.
+                if service.delays_queries(limits.after) {
+                    query_request(&service, limits).query_workers_async::<S, _, STAGE>(|_| ()).await?;
+                }
+                let turn = tokio::time::timeout(limits.timeout, turns.take(queries.len())).await;
+                let (count, _turn) = turn.map_err(|_| CallError::Timeout)?;
+                queries.truncate(count);
+                let read_all = move |state: &S| Vec::from_iter(queries.iter().map(|it| read(state, it)));
+                let Answer { sequence, value, .. } =
+                    query_request(&service, limits).query_workers_async::<S, _, STAGE>(read_all).await?;
+                let mut workers = Vec::from_iter(value.into_iter().map(Vec::into_iter));
+                let parts = std::iter::from_fn(move || workers.iter_mut().map(Iterator::next).collect());
+                let answers = answers.fill(parts.map(|parts| to_json(sequence, &combine(parts))));
+                turns.note(&answers);
+                Ok(answers)
+            };
+            Ok(Box::pin(in_own_task(run_round)))
+        });
         self.queries.push(AddedQuery { name, start, schemas: None });
         self
     }
@@ -309,6 +324,22 @@ impl<D: Declaration> fmt::Debug for Served<D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Served").field("service", &self.service).finish_non_exhaustive()
     }
+}
+
+fn query_request<D: Declaration>(service: &Service<D>, limits: QueryLimits) -> Request<'_, D> {
+    service.request().arrived(limits.arrived).after(limits.after).timeout(limits.timeout)
+}
+
+/// Runs a round even while nobody polls it. A connection stops polling its queries if its client doesn't
+/// read, and the round would keep its turn.
+async fn in_own_task(
+    round: impl Future<Output = Result<Answers, RequestError>> + Send + 'static,
+) -> Result<Answers, RequestError> {
+    // Dropping the set ends the task.
+    let mut task = JoinSet::new();
+    task.spawn(round);
+    let ended = task.join_next().await.expect("it has a task");
+    ended.unwrap_or_else(|error| Err(CallError::QueryPanicked { reason: error.to_string() }.into()))
 }
 
 fn parse_queries<Q: QueryInput>(bodies: &[&[u8]], caller: Option<&Caller>) -> Result<Vec<Q>, String> {
@@ -440,6 +471,10 @@ impl<D: Declaration> Backend for Served<D> {
         }))
     }
 
+    fn expected_reply_bytes(&self) -> usize {
+        self.service.expected_reply_bytes().unwrap_or(0)
+    }
+
     fn connect(&self, hello: Hello) -> Connecting<'_> {
         Box::pin(async move {
             let connection = self.service.connect(hello).await?;
@@ -522,14 +557,15 @@ impl<D: Declaration> Backend for Served<D> {
         bodies: &[&[u8]],
         caller: Option<&Caller>,
         limits: QueryLimits,
+        payer: Payer<'_>,
     ) -> Result<Responding<Answers>, RequestError> {
         let mut reasons = Vec::new();
         // If `name` is `None`, several queries may be able to parse the body. The one that was added last
         // answers, so try them in reverse.
         for added in self.queries.iter().rev().filter(|added| added.name.as_deref() == name) {
-            match (added.start)(self.service.clone(), bodies, caller, limits) {
+            match (added.start)(self.service.clone(), bodies, caller, limits, payer) {
                 // Fail immediately during a recovery, instead of letting the query block until its timeout.
-                Ok(_) if self.service.delays_queries() => return Err(CallError::Recovering.into()),
+                Ok(_) if self.service.delays_queries(-1) => return Err(CallError::Recovering.into()),
                 Ok(responding) => return Ok(responding),
                 // This query may fit some of the bodies, so an earlier one mustn't answer them all.
                 Err(reason) if bodies.len() > 1 => return Err(RequestError::Invalid(reason)),

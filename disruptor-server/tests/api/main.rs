@@ -24,6 +24,8 @@ mod killed_service;
 mod letters;
 mod memory;
 mod observe;
+#[cfg(target_os = "linux")]
+mod overload;
 mod page;
 mod paths;
 mod placement;

@@ -331,3 +331,31 @@ fn a_stage_waits_when_its_dead_letters_exhaust_their_share_and_resumes_with_a_la
     server.reload().expect("reloaded");
     until("every event is a dead letter", || stage()["counts"]["dead"] == 500);
 }
+
+#[test]
+fn keys_beyond_their_share_move_to_the_disk_and_still_count_after_a_restart() {
+    const TENANTS: usize = 8;
+    const KEYS: usize = 25;
+    let (scratch, mut server, _) = start("");
+    let batch = format!("[{}1]", "1,".repeat(1999));
+    let publish = |server: &Server, tenant: usize, key: usize| {
+        let request = format!("POST /api/v1/disruptor/t{tenant}/events");
+        let headers = [JSON, &format!("Idempotency-Key: {key}")];
+        call(server.address(), &request, &headers, batch.as_bytes()).expect(200).json()["duplicate"] == true
+    };
+    for tenant in 0..TENANTS {
+        curl(server.address(), "/api/v1/disruptor", format!(r#"{{"name": "t{tenant}", "size": 4096}}"#))
+            .expect(201);
+        assert!((0..KEYS).all(|key| !publish(&server, tenant, key)));
+    }
+    for new_key in [KEYS, KEYS + 1] {
+        for tenant in 0..TENANTS {
+            assert!(publish(&server, tenant, 0) && publish(&server, tenant, KEYS - 1));
+            assert!(!publish(&server, tenant, new_key));
+        }
+        // All keys together would take 12 MiB.
+        assert!(used(server.address(), "ids") <= 9 * MIB);
+        server.stop(LONG).expect("stopped");
+        server = configure(scratch.path(), "16 MiB", "").start().expect("started");
+    }
+}

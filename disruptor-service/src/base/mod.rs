@@ -7,8 +7,10 @@
 //! | `status`, `skip` | what a service reports about itself |
 //! | `identity`, `session` | who has made a call, and in which session |
 //! | `slot`, `stamp` | the events of the ring, and an entry's sequence and time |
+//! | `allowance` | a table's part of the memory budget |
 //! | `sync`, `relaxed` | locks, wake-ups, panics and clocks; values that guard no other data |
 
+pub(crate) mod allowance;
 pub(crate) mod declaration;
 pub(crate) mod error;
 pub(crate) mod failure;

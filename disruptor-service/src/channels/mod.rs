@@ -32,5 +32,5 @@ pub(crate) use outbox::Message;
 pub(crate) use request::Batch;
 pub use route::Relay;
 pub(crate) use route::{Route, resolve};
-pub(crate) use table::{ChannelPorts, Inboxes, Outboxes, SavedChannels};
+pub(crate) use table::{ChannelPorts, Inboxes, MAX_BACKLOG_BYTES, Outboxes, SavedChannels};
 pub use to::{Receiver, To, sender, target};

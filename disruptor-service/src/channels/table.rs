@@ -16,12 +16,13 @@ use event_listener::Event;
 use super::outbox::Outbox;
 use crate::base::declaration::Target;
 use crate::base::error::CallError;
+use crate::base::relaxed::Number;
 use crate::base::status::{ChannelState, ChannelStatus};
 use crate::base::sync::lock;
 use crate::stored::position::Position;
 
 /// A channel that holds this much is full, however few its messages are.
-const MAX_BACKLOG_BYTES: usize = 64 << 20;
+pub(crate) const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
 /// By the sender's [caller](crate::Caller::as_str).
 pub(crate) type Inboxes = BTreeMap<String, Position>;
@@ -104,6 +105,8 @@ pub(crate) struct ChannelPorts {
     pub(crate) last_receipts: Mutex<BTreeMap<String, Receipt>>,
     /// Wakes the couriers.
     pub(crate) changed: Event,
+    /// What the memory budget allows for one outbox, or 0 until the collector has asked it.
+    max_bytes: Number,
 }
 
 impl ChannelPorts {
@@ -167,7 +170,7 @@ impl ChannelPorts {
         let mut outboxes = lock(&self.outboxes);
         let outbox = outboxes.get_mut(target).expect("each declared target has an outbox");
         outbox.push(time, input);
-        is_full(outbox, max_backlog)
+        self.is_full(outbox, max_backlog)
     }
 
     /// Notes a log entry which says that `target` has got the first `delivered` messages of its channel. The
@@ -206,7 +209,7 @@ impl ChannelPorts {
         let progress = lock(&self.progress);
         let mut error = None;
         for (target, outbox) in outboxes.iter() {
-            if !is_full(outbox, max_backlog) {
+            if !self.is_full(outbox, max_backlog) {
                 continue;
             }
             if let Some(Progress { problem: Some(problem), .. }) = progress.get(target) {
@@ -241,20 +244,35 @@ impl ChannelPorts {
                 state,
                 sent,
                 backlog: sent - delivered,
-                is_full: is_full(outbox, max_backlog),
+                is_full: self.is_full(outbox, max_backlog),
                 stalled,
                 problem: problem.map(|problem| problem.reason),
             });
         }
         channels
     }
+
+    /// Returns the size of the messages in all outboxes, and the number of outboxes.
+    pub(crate) fn backlog(&self) -> (usize, usize) {
+        let outboxes = lock(&self.outboxes);
+        (outboxes.values().map(Outbox::bytes).sum(), outboxes.len())
+    }
+
+    /// Sets the size at which an outbox is full.
+    pub(crate) fn set_limit(&self, max_bytes: usize) {
+        self.max_bytes.set(max_bytes as i64);
+    }
+
+    pub(crate) fn is_full(&self, outbox: &Outbox, max_backlog: usize) -> bool {
+        let max_bytes = match self.max_bytes.get() {
+            0 => MAX_BACKLOG_BYTES,
+            bytes => bytes as usize,
+        };
+        outbox.len() >= max_backlog || outbox.bytes() >= max_bytes
+    }
 }
 
 /// Returns true if this build declares the target, or if messages of an earlier build still wait for it.
 pub(crate) fn is_in_use(name: &str, outbox: &Outbox, targets: &[Target]) -> bool {
     outbox.len() > 0 || targets.iter().any(|target| target.name == name)
-}
-
-pub(crate) fn is_full(outbox: &Outbox, max_backlog: usize) -> bool {
-    outbox.len() >= max_backlog || outbox.bytes() >= MAX_BACKLOG_BYTES
 }

@@ -186,7 +186,7 @@ impl<D: Declaration> Request<'_, D> {
         }
         // `try_query` takes the closure in an `Option`, so that a caller can reuse it after a failure. This
         // function doesn't reuse it.
-        let read = move |state: &Q::State| query.run(state);
+        let read = move |state: &Q::State, _| query.run(state);
         self.try_query(stage, worker, &mut Some(read), deadline)
     }
 }

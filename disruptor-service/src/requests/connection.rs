@@ -102,6 +102,7 @@ struct Registration<D: Declaration> {
 impl<D: Declaration> Drop for Registration<D> {
     fn drop(&mut self) {
         self.shared.gate.remove_connection(self.client, &self.mailbox);
+        self.mailbox.abandon();
     }
 }
 
@@ -374,6 +375,19 @@ impl<D: Declaration> Connection<D> {
     #[must_use]
     pub fn max_input_bytes(&self) -> usize {
         self.max_input_bytes
+    }
+
+    /// Frees the buffers that a large input has grown.
+    pub fn release_buffers(&mut self) {
+        self.checker = InputChecker::new();
+        self.buffer = EncodeBuffer::new();
+    }
+
+    /// See [`Service::expected_reply_bytes`](crate::Service::expected_reply_bytes).
+    #[inline]
+    #[must_use]
+    pub fn expected_reply_bytes(&self) -> Option<usize> {
+        self.registration.shared.signals.expected_reply_bytes()
     }
 
     /// Encodes an input. `json` is the body from which serde has parsed it, if any.

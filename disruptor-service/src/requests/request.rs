@@ -242,7 +242,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         D: Keeps<S, STAGE>,
     {
         const { assert!(D::STAGES[STAGE].workers == 1, "this stage is a shard: use `query_workers`") };
-        let mut read = Some(read);
+        let mut read = Some(|state: &S, _| read(state));
         self.retry(|deadline| self.try_query(STAGE, 0, &mut read, deadline))?.wait()
     }
 
@@ -250,6 +250,18 @@ impl<'a, D: Declaration> Request<'a, D> {
     pub async fn query_async<S: State, T: Send + 'static, const STAGE: usize>(
         self,
         read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<Answer<T>, CallError>
+    where
+        D: Keeps<S, STAGE>,
+    {
+        self.query_with_sequence_async(|state, _| read(state)).await
+    }
+
+    /// Like [`query_async`](Self::query_async), and `read` also gets the sequence of its answer.
+    #[doc(hidden)]
+    pub async fn query_with_sequence_async<S: State, T: Send + 'static, const STAGE: usize>(
+        self,
+        read: impl FnOnce(&S, Sequence) -> T + Send + 'static,
     ) -> Result<Answer<T>, CallError>
     where
         D: Keeps<S, STAGE>,
@@ -488,7 +500,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         &self,
         stage: usize,
         worker: usize,
-        read: &mut Option<impl FnOnce(&S) -> T + Send + 'static>,
+        read: &mut Option<impl FnOnce(&S, Sequence) -> T + Send + 'static>,
         deadline: Option<Instant>,
     ) -> Result<Pending<T>, CallError> {
         let ports = self.queried_ports()?;
@@ -503,7 +515,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         let port = &ports.workers[ports.worker_index(stage, worker)];
         port.query_desk.push(Box::new(|state, sequence| {
             let state = state.downcast_ref().expect("the declaration names this type");
-            let value = catch_panic(|| read(state)).map_err(|reason| CallError::QueryPanicked { reason });
+            let value =
+                catch_panic(|| read(state, sequence)).map_err(|reason| CallError::QueryPanicked { reason });
             promise.complete(value.map(|value| Answer::new(sequence, value)));
         }));
         // A busy worker runs the query after its batch. For an idle one, the query thread runs it.
@@ -519,7 +532,7 @@ impl<'a, D: Declaration> Request<'a, D> {
     ) -> Result<Vec<Pending<T>>, CallError> {
         let send = |worker| {
             let read = Arc::clone(read);
-            self.try_query(stage, worker, &mut Some(move |state: &S| read(state)), deadline)
+            self.try_query(stage, worker, &mut Some(move |state: &S, _| read(state)), deadline)
         };
         (0..D::STAGES[stage].workers).map(send).collect()
     }

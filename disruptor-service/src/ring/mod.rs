@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `plan` | what a run starts with |
 //! | `sequencer` | converts entries to slots |
+//! | `large_slots` | frees and limits the buffers of large calls |
 //! | `ports` | the data that the stages share with the service's own threads |
 //! | `effect_port`, `parts` | among that data: an effect's position and follow-ups, and a snapshot's parts |
 //! | `signals` | what all runs of a service share |
@@ -14,6 +15,7 @@
 //! | `placement` | the cores and the wait strategy |
 
 pub(crate) mod effect_port;
+pub(crate) mod large_slots;
 pub(crate) mod lease;
 #[cfg(all(feature = "processes", target_os = "linux"))]
 pub(crate) mod link;

@@ -38,6 +38,8 @@ pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) handled_below: Sequence,
     /// Present if the log may hold inputs with fields that this build would ignore.
     pub(crate) field_check: Option<FieldCheck>,
+    /// The size of the last input that was decoded.
+    pub(crate) input_bytes: usize,
     /// The highest version that this build implements.
     max_version: u32,
     /// The skipped inputs, in ascending order.
@@ -76,6 +78,7 @@ impl<D: Declaration> Sequencer<D> {
             checked_by_leader: 0..0,
             handled_below: 0,
             field_check: None,
+            input_bytes: 0,
             max_version,
             skipped,
             blank_event: D::event(),
@@ -271,6 +274,7 @@ impl<D: Declaration> Sequencer<D> {
             Entry::Call { .. } if self.is_skipped(sequence) => Header::TICK,
             Entry::Call { input, has_id, .. } => {
                 self.decode(event, sequence, input)?;
+                self.input_bytes = input.len();
                 if has_id {
                     Header::CALL | Header::FROM_CLIENT | Header::HAS_ID
                 } else if entry.is_from_client() {

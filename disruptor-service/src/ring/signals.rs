@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 use super::lease::Lease;
-use crate::base::relaxed::Flag;
+use crate::base::relaxed::{Flag, Number};
 use crate::base::sync::{ThreadWaker, lock};
 use crate::handler::isolation::{Guard, Isolation};
 
@@ -23,12 +23,35 @@ pub(crate) struct Signals {
     pub(crate) are_grace_periods_paused: Flag,
     /// True while a server is about to start the service for the first time.
     pub(crate) is_about_to_start: Flag,
+    /// The average size of the recent replies plus one, or 0 before the first reply.
+    reply_bytes: Number,
     /// The fingerprint that each worker's initial state had in the first run, by the stage and the worker.
     pub(crate) initial_states: Mutex<HashMap<(usize, usize), u64>>,
     pub(crate) isolation: Mutex<Option<Arc<dyn Isolation>>>,
 }
 
+/// The average size of the replies covers about this many calls, or the last batch if that is larger.
+const AVERAGED_REPLIES: usize = 16;
+
 impl Signals {
+    /// Returns the likely size of the next encoded replies, or `None` before the first reply.
+    #[inline]
+    pub(crate) fn expected_reply_bytes(&self) -> Option<usize> {
+        usize::try_from(self.reply_bytes.get() - 1).ok()
+    }
+
+    /// Records the total size of a batch's replies. The estimate rises at once, and falls gradually.
+    #[inline]
+    pub(crate) fn note_replies(&self, count: usize, bytes: usize) {
+        let Some(of_batch) = bytes.checked_div(count) else { return };
+        let earlier = self.expected_reply_bytes();
+        let faded = earlier.unwrap_or(0) * AVERAGED_REPLIES / (AVERAGED_REPLIES + count);
+        let expected = of_batch.max(faded);
+        if earlier != Some(expected) {
+            self.reply_bytes.set(expected as i64 + 1);
+        }
+    }
+
     pub(crate) fn lease(&self) -> Option<Arc<Lease>> {
         lock(&self.lease).clone()
     }

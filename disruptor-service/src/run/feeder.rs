@@ -41,6 +41,7 @@ use crate::base::failure::{Failure, RunError};
 use crate::base::slot::{Header, Slot};
 use crate::base::stamp::Stamp;
 use crate::base::sync::lock;
+use crate::ring::large_slots::{LargeSlots, REPLY_COPIES, Room};
 use crate::ring::parts::Part;
 use crate::ring::ports::QueuedRecord;
 use crate::ring::sequencer::Sequencer;
@@ -51,6 +52,9 @@ use crate::stored::hashes::SnapshotHashes;
 
 /// How often a feeder that waits for the stages checks whether the run is ending.
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Until the service has replied once, its replies might be large.
+const UNKNOWN_REPLY_BYTES: usize = 256 << 10;
 
 /// The feeder of one run. It has no handle that keeps the log open, because a handler that never returns
 /// would keep its thread, and so that handle.
@@ -76,6 +80,16 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) effect_origins: Vec<u64>,
     /// The version of the note with the leader's effects that the feeder has last read.
     pub(super) effects_version: Option<u64>,
+    pub(super) large_slots: Arc<LargeSlots>,
+    pub(super) batch_memory: BatchMemory,
+}
+
+/// What the large calls of the next batch may take.
+#[derive(Default)]
+pub(super) struct BatchMemory {
+    /// The batch ends with the call that uses this up.
+    room: usize,
+    expected_reply: usize,
 }
 
 /// What the feeder must do about its requests in this round.
@@ -238,8 +252,12 @@ impl<D: Declaration> Feeder<D> {
             let (committed, synced) = self.consumer.ends();
             self.replicate.release_committed(committed, guests);
             self.report_checked_calls();
+            let awaited_slots = self.free_large_slots(feed);
             let waiting_entries = match self.take_requests() {
                 Asked::Stop => return Ok(()),
+                // The feeder may wait for room only if all slots are committed. That is so if a committed
+                // entry waits.
+                Asked::Nothing if awaited_slots.is_some() => self.peek_committed(committed)?,
                 Asked::Nothing => self.peek_publishable(committed, synced, half_ring)?,
                 // The marker must wait until all slots are committed, so publish no more uncommitted entries.
                 Asked::MarkerLater => self.peek_committed(committed)?,
@@ -262,10 +280,37 @@ impl<D: Declaration> Feeder<D> {
             if waiting_entries == 0 {
                 pace.note_caught_up();
                 self.wait_for_work(committed)?;
+            } else if let Some(count) = awaited_slots {
+                if !feed.change_free_slots(count, &[], |_| {}) {
+                    return Ok(());
+                }
             } else if !self.publish_turn(feed, &mut pace, waiting_entries, half_ring)? {
                 return Ok(());
             }
         }
+    }
+
+    /// Frees the buffers of the large calls that have passed all stages, and sets the room for the next
+    /// batch. If there is none, returns how many slots must be free first.
+    #[inline]
+    fn free_large_slots(&mut self, feed: &mut dyn Feed<D::Event>) -> Option<usize> {
+        let expected_reply = self.handle.ports.signals.expected_reply_bytes().unwrap_or(UNKNOWN_REPLY_BYTES);
+        self.batch_memory.expected_reply = expected_reply;
+        // While the ring has no large call, the last room that was found still applies.
+        if !self.large_slots.has_any() && self.batch_memory.room > 0 {
+            return None;
+        }
+        let free = feed.free_slots();
+        let (offsets, room) = self.large_slots.take_free(self.replicate.published_slots as usize, free);
+        if !offsets.is_empty() {
+            // If the ring is closed, the next batch finds that out.
+            feed.change_free_slots(free, &offsets, |slot| slot.event = D::event());
+        }
+        match room {
+            Room::Bytes(bytes) => self.batch_memory.room = bytes,
+            Room::AfterFreeSlots(count) => return Some(count),
+        }
+        None
     }
 
     /// On the live leader, tells the standbys which calls are checked, so that they needn't repeat the check.
@@ -363,7 +408,7 @@ impl<D: Declaration> Feeder<D> {
         let turn = pace.next_turn(self.role(), Instant::now);
         // Uncommitted entries may occupy up to half of the ring, and only this thread can release their
         // slots. A larger batch than the other half could wait for those slots forever.
-        let batch_limit = turn.max_entries.min(half_ring);
+        let batch_limit = turn.max_entries.min(half_ring).min(self.affordable_entries()?);
         let is_open = self.publish_batch(feed, waiting.min(batch_limit))?;
         let has_more_waiting = waiting > turn.max_entries;
         // A standby yields between batches, so that it doesn't delay the threads that replicate.
@@ -371,6 +416,32 @@ impl<D: Declaration> Feeder<D> {
             thread::yield_now();
         }
         Ok(is_open)
+    }
+
+    /// Returns how many entries like the consumer's current one fit into the room for large calls. A batch
+    /// that runs out of room ends early anyway, but its remaining slots are wasted on markers.
+    #[inline]
+    fn affordable_entries(&self) -> Result<usize, Failure> {
+        let input = self.consumer.current().map_err(unreadable)?.payload().len();
+        Ok(self.large_size(input).map_or(usize::MAX, |bytes| self.batch_memory.room / bytes + 1))
+    }
+
+    /// Returns the memory that a call with an input of this size will probably take, if it is a large call.
+    #[inline(always)]
+    fn large_size(&self, input: usize) -> Option<usize> {
+        let bytes = input + REPLY_COPIES * self.batch_memory.expected_reply;
+        (bytes > self.large_slots.kept_bytes).then_some(bytes)
+    }
+
+    /// Counts the call that was just decoded into this slot of the run. Returns whether the batch has room
+    /// for another call.
+    #[inline(always)]
+    fn count_call(&mut self, slot: usize) -> bool {
+        let input = self.sequencer.input_bytes;
+        let Some(bytes) = self.large_size(input) else { return true };
+        self.large_slots.note_call(slot, input, self.batch_memory.expected_reply);
+        self.batch_memory.room = self.batch_memory.room.saturating_sub(bytes);
+        self.batch_memory.room > 0
     }
 
     fn role(&self) -> Role {
@@ -548,6 +619,7 @@ impl<D: Declaration> Feeder<D> {
         slots: &mut Batch<'s, Slot<D::Event>>,
         last_call: &mut Option<&'s mut Header>,
     ) -> Result<(), Failure> {
+        let first_slot = self.replicate.published_slots as usize - slots.len();
         for (index, slot) in slots.enumerate() {
             let is_first = index == 0;
             let has_entry = match self.fill_with_entry(slot, is_first) {
@@ -562,7 +634,11 @@ impl<D: Declaration> Feeder<D> {
                 break;
             }
             self.hold_back_if_uncommitted();
+            let has_room = !slot.header.is_call() || self.count_call(first_slot + index);
             self.track_effect_batch(&mut slot.header, last_call);
+            if !has_room {
+                break;
+            }
         }
         Ok(())
     }

@@ -14,6 +14,7 @@
 //! An error before the stages have started leaves no thread behind. From then on, errors go to the ports, so
 //! that the supervisor ends the run in the usual way.
 
+use std::mem::needs_drop;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
@@ -26,7 +27,7 @@ use disruptor_pipeline::Monitor;
 
 use super::checks::{check_answers_are_known, is_hashed};
 use super::effects;
-use super::feeder::{Feeder, Replicate};
+use super::feeder::{BatchMemory, Feeder, Replicate};
 use super::live::{Preconditions, Run};
 use super::replayed_states::{Baseline, Replayer};
 use super::shared::{RunHandle, Shared, Streams};
@@ -42,6 +43,7 @@ use crate::channels::SavedChannels;
 use crate::recovery::watch::Watch;
 use crate::recovery::{Survey, judge, survey};
 use crate::ring::effect_port::EffectPort;
+use crate::ring::large_slots::LargeSlots;
 use crate::ring::parts::Part;
 use crate::ring::placement::{Placement, pin};
 use crate::ring::plan::{Basis, Plan};
@@ -50,6 +52,7 @@ use crate::ring::sequencer::Sequencer;
 use crate::sessions::Sessions;
 use crate::snapshot::{CloneCost, Sample, Saved, Snapshot, Store};
 use crate::stages::collector::Setup;
+use crate::stages::memory::Memory;
 use crate::stages::wiring::{Feed, Launched, Wiring};
 use crate::stored::answered::{Answered, AnsweredFile};
 use crate::stored::builds::Builds;
@@ -94,7 +97,8 @@ pub(super) fn start<D: Declaration>(
     // Start the stages from the loaded snapshot's contents.
     let ports = recovery.open_ports(side_run_effects, loaded.sessions, &loaded.states, part_sender)?;
     ports.channels.restore(loaded.channels, D::TARGETS);
-    let collector = recovery.collector(loaded.replies, loaded.clients, tail);
+    let large_slots = Arc::new(LargeSlots::new(log.memory(), D::TOPOLOGY.ring, needs_drop::<D::Event>()));
+    let collector = recovery.collector(loaded.replies, loaded.clients, tail, Arc::clone(&large_slots));
     let mut wiring = recovery.wire(&ports, loaded.states, collector)?;
     let Launched { feed, monitor, join: stop_stages, feeder_sender, replicate } =
         launch(shared, &mut wiring)?;
@@ -104,7 +108,8 @@ pub(super) fn start<D: Declaration>(
     let handle = recovery.run_handle(ports, monitor, &consumer);
     let writer = recovery.snapshot_writer(&handle, store, outputs_hold, loaded.hash);
     let sequencer = recovery.sequencer(&handle.ports, loaded.inherited);
-    let feeder = recovery.feeder(&writer, consumer, sequencer, Replicate::new(replicate), &wiring.placement);
+    let replicate = Replicate::new(replicate);
+    let feeder = recovery.feeder(&writer, consumer, sequencer, replicate, large_slots, &wiring.placement);
     let threads = Threads {
         stop_stages,
         snapshots: spawn_snapshots(writer, part_receiver),
@@ -376,7 +381,13 @@ impl<'a, D: Declaration> Recovery<'a, D> {
 
     /// Returns the settings of the collector, the built-in stage that releases replies and writes outputs.
     /// `tail` has the newest stored outputs, which the collector compares with the replayed outputs.
-    fn collector(&self, replies: Replies, clients: Clients<D::Reply>, tail: Tail) -> Setup<D::Reply> {
+    fn collector(
+        &self,
+        replies: Replies,
+        clients: Clients<D::Reply>,
+        tail: Tail,
+        large_slots: Arc<LargeSlots>,
+    ) -> Setup<D::Reply> {
         // Outputs needn't be synced at once, because a recovery rewrites any that a crash loses.
         let publisher = self.outputs.publisher().linger(outputs::LINGER);
         // A retry gets the original call's reply. Replies are in memory and in each snapshot, so they are
@@ -399,6 +410,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             max_backlog: self.shared.config.max_backlog,
             answered: self.answered,
             answered_file: AnsweredFile::new(self.log),
+            large_slots,
+            memory: Memory::new(self.log.memory()),
         }
     }
 
@@ -514,6 +527,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         consumer: Consumer,
         sequencer: Sequencer<D>,
         replicate: Replicate,
+        large_slots: Arc<LargeSlots>,
         placement: &Placement,
     ) -> Feeder<D> {
         Feeder {
@@ -533,6 +547,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             calls_skipped_by_effects: self.calls_skipped_by_effects(),
             effect_origins: self.manifest.effects().map(|effect| origin_of(&effect.id)).collect(),
             effects_version: None,
+            large_slots,
+            batch_memory: BatchMemory::default(),
         }
     }
 

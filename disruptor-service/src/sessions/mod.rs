@@ -17,6 +17,7 @@ mod table;
 
 pub use attachment::Fate;
 pub(crate) use attachment::{Attached, Attachment, Hold};
+pub(crate) use presence::MAX_TOTAL_BYTES;
 pub use presence::{Ending, Resume};
 pub use table::Message;
 pub(crate) use table::{Change, Sessions};

@@ -14,7 +14,7 @@ const MAX_SESSIONS: usize = 100_000;
 const MAX_USER_SESSIONS: usize = 100;
 
 /// Above this size of all unacknowledged messages, the sessions with the most close.
-const MAX_TOTAL_BYTES: usize = 256 << 20;
+pub(crate) const MAX_TOTAL_BYTES: usize = 256 << 20;
 
 /// Where a client stands in its session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -193,11 +193,25 @@ impl Sessions {
         }
     }
 
+    /// Returns the size of all unacknowledged messages.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sets the size of all unacknowledged messages above which the sessions with the most close.
+    pub(crate) fn set_limit(&mut self, max_bytes: usize) {
+        self.limit = Some(max_bytes);
+    }
+
+    fn max_bytes(&self) -> usize {
+        self.limit.unwrap_or(MAX_TOTAL_BYTES)
+    }
+
     /// Returns the earliest time at which a session must close, or 0 if one must close at once. Returns
     /// `None` if no session has a deadline, or if this replica doesn't lead.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         let leader = self.leader.as_ref()?;
-        if self.bytes > MAX_TOTAL_BYTES {
+        if self.bytes > self.max_bytes() {
             // The backlogs are too large in total, so the largest must be closed at once.
             return Some(0);
         }
@@ -218,7 +232,7 @@ impl Sessions {
         now: u64,
         max_entries: usize,
     ) -> Vec<(SessionEntry, Option<Caller>)> {
-        if self.bytes > MAX_TOTAL_BYTES {
+        if self.bytes > self.max_bytes() {
             // This sets the deadlines of the marked sessions to 0, so the loop below finds them.
             self.mark_largest_backlogs_closing();
         }
@@ -248,12 +262,12 @@ impl Sessions {
     }
 
     /// Marks the sessions with the largest backlogs as closing, until the other backlogs add up to at most
-    /// 90% of `MAX_TOTAL_BYTES`.
+    /// 90% of the limit.
     fn mark_largest_backlogs_closing(&mut self) {
         let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();
         by_size.sort_unstable();
         let mut remaining_bytes = self.bytes;
-        while remaining_bytes > MAX_TOTAL_BYTES / 10 * 9
+        while remaining_bytes > self.max_bytes() / 10 * 9
             && let Some((bytes, session)) = by_size.pop()
         {
             remaining_bytes -= bytes;

@@ -166,6 +166,8 @@ pub(crate) struct Sessions {
     /// The changes whose slots haven't reached the collector yet.
     changes: VecDeque<Change>,
     pub(super) bytes: usize,
+    /// What the memory budget allows for `bytes`, once the collector has asked it.
+    pub(super) limit: Option<usize>,
     dropped_messages: u64,
     /// The replies of all entries below this sequence are in their mailboxes, so their messages may follow.
     pub(super) released_below: Sequence,

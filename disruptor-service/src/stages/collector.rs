@@ -24,6 +24,7 @@ use disruptor_engine::{CommitError, Receipt};
 use disruptor_journal::{EncodeBuffer, Sequence};
 use disruptor_pipeline::HandlerResult;
 
+use super::memory::Memory;
 use super::stop;
 use crate::base::declaration::Declaration;
 use crate::base::error::CallError;
@@ -36,13 +37,14 @@ use crate::calls::callers::{Callers, Connect, Waiting};
 use crate::calls::clients::Clients;
 use crate::calls::gate::Gate;
 use crate::calls::pending::{Answer, Outcome};
+use crate::ring::large_slots::LargeSlots;
 use crate::ring::parts::Part;
 use crate::ring::ports::Ports;
 use crate::stored::answered::{Answered, AnsweredFile};
 use crate::stored::codec::{encode_and_check_reply, encode_reply};
 use crate::stored::entry::{Entry, Record};
 use crate::stored::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
-use crate::stored::outputs::{Output, OutputWriter, Recipient};
+use crate::stored::outputs::{MAX_KEPT_BYTES, Output, OutputWriter, Recipient};
 use crate::stored::replies::Replies;
 
 /// How often a collector that waits for a commit checks whether its run is ending, and how long it then
@@ -76,6 +78,8 @@ pub(crate) struct Setup<R> {
     /// What an earlier run has answered last, until this run has compared it.
     pub(crate) answered: Option<Answered>,
     pub(crate) answered_file: AnsweredFile,
+    pub(crate) large_slots: Arc<LargeSlots>,
+    pub(crate) memory: Memory,
 }
 
 /// The encoded outputs of a worker.
@@ -96,6 +100,7 @@ impl Inbox {
     fn remove_collected(&mut self) {
         self.bytes.drain(..self.offset);
         self.offset = 0;
+        self.bytes.shrink_to(MAX_KEPT_BYTES.max(2 * self.bytes.len()));
     }
 
     /// Moves these outputs to the end of the inbox.
@@ -192,6 +197,10 @@ pub struct Collector<D: Declaration> {
     /// The log's time at the last entry.
     time: u64,
     buffer: EncodeBuffer,
+    handled_slots: usize,
+    /// The number of this batch's replies, and their total size.
+    reply_count: usize,
+    reply_bytes: usize,
 }
 
 impl<D: Declaration> Collector<D> {
@@ -216,6 +225,9 @@ impl<D: Declaration> Collector<D> {
             last_record: None,
             time: setup.time,
             buffer: EncodeBuffer::new(),
+            handled_slots: 0,
+            reply_count: 0,
+            reply_bytes: 0,
             setup,
             ports,
         }
@@ -237,6 +249,7 @@ impl<D: Declaration> Collector<D> {
         {
             self.verify_answered(answered).map_err(|failure| stop(&self.ports, failure))?;
         }
+        self.handled_slots += 1;
         if end_of_batch {
             self.end_batch(header).map_err(|failure| stop(&self.ports, failure))?;
         }
@@ -288,6 +301,11 @@ impl<D: Declaration> Collector<D> {
             Some(reply) => self.encode_and_store_reply(header, reply),
             None => Encoded::NONE,
         };
+        self.reply_count += 1;
+        self.reply_bytes += encoded.bytes;
+        if encoded.bytes > self.setup.large_slots.kept_bytes {
+            self.setup.large_slots.note_reply(self.handled_slots, encoded.bytes);
+        }
         self.finish_entry(header, encoded.hash);
         self.calls_and_ticks += 1;
         if header.has(Header::FROM_CONNECTION) {
@@ -421,6 +439,7 @@ impl<D: Declaration> Collector<D> {
         if header.has(Header::DELIVERY) {
             // The entry says that another service has received messages. Remove them from the outbox.
             self.ports.channels.apply_delivery();
+            self.setup.memory.limit_channels(&self.ports.channels);
             // A full channel may now have room, in which case the supervisor admits clients' calls again.
             self.ports.signals.supervisor.wake();
         }
@@ -525,6 +544,7 @@ impl<D: Declaration> Collector<D> {
         self.flush_outputs()?;
         self.answer_retries_and_connects(next);
         self.setup.replies.forget_before(next - self.setup.reply_window);
+        self.limit_memory();
         if self.ports.is_live.get() {
             self.record_hashes();
         }
@@ -538,10 +558,21 @@ impl<D: Declaration> Collector<D> {
         }
         if self.has_sent_to_service {
             self.has_sent_to_service = false;
+            self.setup.memory.limit_channels(&self.ports.channels);
             // Wake all who wait for new messages in the outboxes, to deliver them to the other services.
             self.ports.channels.changed.notify(usize::MAX);
         }
         Ok(())
+    }
+
+    /// Call this after the retries are answered, so that a retry in the batch of its call gets the reply.
+    #[inline]
+    fn limit_memory(&mut self) {
+        let Setup { memory, replies, clients, .. } = &mut self.setup;
+        memory.limit_replies(replies);
+        memory.limit_clients(clients, self.time);
+        let (count, bytes) = (std::mem::take(&mut self.reply_count), std::mem::take(&mut self.reply_bytes));
+        self.ports.signals.note_replies(count, bytes);
     }
 
     /// Records the results that the leader is about to reveal, so that no other build can replace them or
@@ -669,8 +700,9 @@ impl<D: Declaration> Collector<D> {
     /// Lets the connections send the sessions' messages from the entries below `next`. Call this after the
     /// replies of those entries were passed on, so that no message overtakes its reply.
     #[inline(never)]
-    fn release_messages(&self, next: Sequence) {
+    fn release_messages(&mut self, next: Sequence) {
         let mut sessions = lock(&self.ports.sessions);
+        self.setup.memory.limit_sessions(&mut sessions);
         let woken = sessions.release(next);
         let must_close = sessions.must_close_one_now();
         drop(sessions);

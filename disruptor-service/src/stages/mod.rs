@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `stateful`, `effect` | the wrappers of those stages. That of a plain stage is in this file |
 //! | `collector` | the last stage, which delivers replies and outputs |
+//! | `memory` | keeps the collector's tables within the memory budget |
 //! | `wiring` | creates the wrappers for one run |
 //! | `threads`, `places` | in which threads and in which processes the stages run |
 //! | `machine` | the same stages on the calling thread, for replays and simulations |
@@ -11,6 +12,7 @@
 pub(crate) mod collector;
 mod effect;
 pub(crate) mod machine;
+pub(crate) mod memory;
 pub(crate) mod places;
 mod stateful;
 pub(crate) mod threads;

@@ -321,6 +321,12 @@ fn check_scheduled_calls<D: Declaration>(timers: &Timers) -> Result<(), String> 
 pub(crate) trait Feed<E>: Send {
     /// Returns false if the ring is closed.
     fn publish(&mut self, count: usize, fill: &mut dyn FnMut(Batch<'_, Slot<E>>)) -> bool;
+
+    fn free_slots(&self) -> usize;
+
+    /// Waits until `count` slots are free, and passes those at `offsets` to `change`. Publishes nothing.
+    /// Returns false if the ring is closed.
+    fn change_free_slots(&mut self, count: usize, offsets: &[usize], change: fn(&mut Slot<E>)) -> bool;
 }
 
 impl<E, T: ProducerTypes<Event = Slot<E>>> Feed<E> for Producer<T>
@@ -329,6 +335,20 @@ where
 {
     fn publish(&mut self, count: usize, fill: &mut dyn FnMut(Batch<'_, Slot<E>>)) -> bool {
         self.publish_batch(count, fill).is_ok()
+    }
+
+    fn free_slots(&self) -> usize {
+        Producer::free_slots(self)
+    }
+
+    fn change_free_slots(&mut self, count: usize, offsets: &[usize], change: fn(&mut Slot<E>)) -> bool {
+        let Ok(mut claim) = self.claim(count) else { return false };
+        for offset in offsets {
+            change(&mut claim[*offset]);
+        }
+        // The ring has one producer, whose next claim gets the same slots.
+        claim.abort();
+        true
     }
 }
 

@@ -29,6 +29,9 @@ pub(crate) const LINGER: Duration = Duration::from_millis(200);
 /// An upper bound for the size of an output's envelope, without its key.
 pub(crate) const ENVELOPE_BYTES: usize = 64;
 
+/// A buffer for the outputs of a batch shrinks to this size after a burst.
+pub(crate) const MAX_KEPT_BYTES: usize = 1 << 20;
+
 /// How many of the most recent stored outputs a recovery compares with the replayed outputs. Earlier entries
 /// are checked against the hashes in the log.
 const COMPARED_OUTPUTS: Sequence = 16_384;
@@ -418,6 +421,7 @@ impl OutputWriter {
         self.receipt = Some(published.map_err(unavailable)?);
         self.texts.clear();
         self.payloads.clear();
+        self.payloads.shrink_to(MAX_KEPT_BYTES);
         self.buffered.clear();
         Ok(true)
     }

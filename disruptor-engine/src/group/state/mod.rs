@@ -109,7 +109,7 @@ impl GroupState {
             hasher: RandomState::new(),
             events: Events::new(core, name_in_letters.clone()),
             name_in_letters,
-            memory: core.options.memory.empty(Use::Ids),
+            memory: core.options.memory.empty(Use::Leases),
             budgeted_events: RESERVATION_STEP_EVENTS,
         }
     }

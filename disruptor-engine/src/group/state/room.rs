@@ -5,6 +5,7 @@
 //! number.
 
 use super::{GroupState, RESERVATION_STEP_EVENTS};
+use crate::memory::Use;
 
 /// An estimate of the dispatcher's memory for one open event with its own key.
 const OPEN_EVENT_BYTES: usize = 240;
@@ -19,10 +20,13 @@ impl GroupState {
     /// memory, this first reserves more, as far as the memory budget and `max_pending` allow.
     pub(super) fn make_room(&mut self) -> bool {
         let max_pending = self.options.max_pending as usize;
+        // The first step is always granted, but it counts too.
+        self.memory.resize(self.budgeted_events * OPEN_EVENT_BYTES);
         while self.dispatcher.open_events() >= self.budgeted_events && self.budgeted_events < max_pending {
             let raised_limit = self.budgeted_events + RESERVATION_STEP_EVENTS;
             let is_reserved = self.memory.try_resize(raised_limit * OPEN_EVENT_BYTES);
             if !is_reserved {
+                self.memory.account().note_shortage(Use::Leases);
                 break;
             }
             self.budgeted_events = raised_limit;

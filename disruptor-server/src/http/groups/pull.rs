@@ -109,14 +109,15 @@ struct Page {
 }
 
 enum Obstacle {
-    Memory,
+    /// With the size that the response would need.
+    Memory(usize),
     Filter(String),
 }
 
 impl Obstacle {
     fn into_failure(self, app: &App) -> ApiError {
         match self {
-            Self::Memory => refuse_for_memory(app, "the memory budget has no room for the events"),
+            Self::Memory(_) => refuse_for_memory(app, "the memory budget has no room for the events"),
             Self::Filter(detail) => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, detail),
         }
     }
@@ -138,28 +139,27 @@ impl Page {
     fn add(&mut self, event: &Event<'_>, attempt: u32) -> PullChoice {
         let is_first = self.events == 0;
         let size = self.bytes.len() + event.payload().len();
-        // Only the first event may exceed the size limit, or wait for memory.
+        // Only the first event may exceed the size limit.
         if !is_first && size > MAX_RESPONSE_BYTES {
             return PullChoice::Stop;
         }
-        let timeout = if is_first { MEMORY_TIMEOUT } else { Duration::ZERO };
-        if !self.try_reserve(size, timeout) {
-            self.obstacle = Some(Obstacle::Memory);
+        if !self.try_reserve(size) {
+            self.obstacle = Some(Obstacle::Memory(size));
             return PullChoice::Stop;
         }
         self.append_event(event, attempt);
         PullChoice::Take
     }
 
-    /// Reserves the memory that a response of `size` bytes needs. Returns false if the budget has no room
-    /// within `timeout`.
-    fn try_reserve(&mut self, size: usize, timeout: Duration) -> bool {
+    /// Reserves the memory that a response of `size` bytes needs. Returns false if the budget has no room.
+    /// This mustn't wait, because the pull holds the batches of its events, which the budget doesn't count.
+    fn try_reserve(&mut self, size: usize) -> bool {
         let is_reserved = size <= self.memory.bytes();
         if is_reserved || size <= UNRESERVED_BYTES {
             return true;
         }
         let rounded = size.next_multiple_of(RESERVATION_STEP_BYTES);
-        if !self.memory.resize_within(rounded, timeout) {
+        if !self.memory.try_resize(rounded) {
             return false;
         }
         // The budget has granted the memory, so allocate it.
@@ -303,16 +303,16 @@ async fn lease(
 }
 
 /// Leases up to `max` events, without waiting for new ones. Returns the number of the lease, and the page
-/// with the events. The number is `None` if the page is empty.
+/// with the events. The number is `None` if the page is empty. `memory` is what the page has so far.
 async fn pull_once(
     app: &Shared,
     hosted: Arc<Hosted>,
     group: &Group,
-    caller: &Caller,
+    memory: Reservation,
     max: usize,
 ) -> Result<(Option<u64>, Page), ApiError> {
-    let account = hosted.pipeline.stream().memory().clone().with_client(caller.address);
-    let page = Page::new(account.empty(Use::Requests), &hosted);
+    let account = memory.account().clone();
+    let page = Page::new(memory, &hosted);
     // A group is ready if a pull might return an event or an error. If it isn't, return at once, which avoids
     // the switch to a blocking thread in `lease`.
     if !group.is_ready() {
@@ -369,6 +369,7 @@ pub(in crate::http) async fn pull_events(
     let wait = query.wait()?;
     let deadline = Instant::now() + wait;
     let mut stops = app.stops();
+    let mut reserved = None;
     loop {
         // Look the pipeline up again for each pull, so that this request doesn't keep it open while waiting.
         let hosted = find_with_writable_groups(&app, &names.pipeline)?;
@@ -376,14 +377,26 @@ pub(in crate::http) async fn pull_events(
         // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
         // readable. Flush them, so that this pull can get them.
         hosted.flush().await;
-        let (lease_number, mut page) = pull_once(&app, hosted, &group, &caller, max).await?;
+        let account = hosted.pipeline.stream().memory().clone().with_client(caller.address);
+        let has_waited = reserved.is_some();
+        let memory = reserved.take().unwrap_or_else(|| account.empty(Use::Requests));
+        let (lease_number, mut page) = pull_once(&app, hosted, &group, memory, max).await?;
         if let Some(lease_number) = lease_number {
             return Ok(page.finish(lease_number));
         }
         // No event was leased. An `obstacle` means that an event exists, but there was no memory for it.
         if let Some(obstacle) = page.obstacle.take() {
+            if let Obstacle::Memory(bytes) = obstacle
+                && !has_waited
+                && tokio::time::timeout(MEMORY_TIMEOUT, page.memory.resize_async(bytes)).await.is_ok()
+            {
+                reserved = Some(page.memory);
+                continue;
+            }
             return Err(obstacle.into_failure(&app));
         }
+        // A pull that waits for events holds no memory.
+        page.memory.resize(0);
         match next_step(&app, &group, deadline) {
             NextStep::RespondEmpty => return Ok(page.finish(NO_LEASE)),
             NextStep::PullAgain => {}

@@ -11,6 +11,8 @@ use axum::response::Response;
 use http_body_util::BodyExt;
 use tokio::io::AsyncWrite;
 
+use crate::http::body::Unsent;
+
 /// No further response is added while this many bytes wait for the client.
 const MAX_BATCH_BYTES: usize = 32 << 10;
 
@@ -46,6 +48,9 @@ pub(super) async fn collect_body(response: Response) -> Answer {
 #[derive(Default)]
 pub(super) struct Output {
     bytes: Vec<u8>,
+    /// A body that holds reserved memory, and follows `bytes`. A copy wouldn't count against the budget.
+    large_body: Option<(Bytes, Unsent)>,
+    /// Of `bytes` and `large_body` together.
     sent_bytes: usize,
     date: Date,
     /// Whether the connection closes once the buffered responses are sent. If it is set before a `push`, that
@@ -55,7 +60,12 @@ pub(super) struct Output {
 
 impl Output {
     pub(super) fn has_room(&self) -> bool {
-        self.bytes.len() < MAX_BATCH_BYTES
+        self.bytes.len() < MAX_BATCH_BYTES && self.large_body.is_none()
+    }
+
+    /// Returns the unsent response that holds reserved memory, if there is one.
+    pub(super) fn unsent(&self) -> Option<&Unsent> {
+        self.large_body.as_ref().map(|(_, unsent)| unsent)
     }
 
     /// Adds a response to the buffer, without sending it. `now` only decides whether the cached `date` header
@@ -63,18 +73,23 @@ impl Output {
     pub(super) fn push(&mut self, answer: Answer, now: Instant) {
         match &answer {
             Answer::Json(text) => {
-                self.push_parts(StatusCode::OK, [("content-type", &b"application/json"[..])], text, now);
+                self.push_head(StatusCode::OK, [("content-type", &b"application/json"[..])], text, now);
+                self.bytes.extend_from_slice(text);
             }
             Answer::Any(response) => {
                 let headers =
                     response.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-                self.push_parts(response.status(), headers, response.body(), now);
+                self.push_head(response.status(), headers, response.body(), now);
+                match response.extensions().get::<Unsent>() {
+                    Some(unsent) => self.large_body = Some((response.body().clone(), unsent.clone())),
+                    None => self.bytes.extend_from_slice(response.body()),
+                }
             }
         }
     }
 
-    /// Adds an HTTP/1.1 response with the body `text` to the buffer.
-    fn push_parts<'a>(
+    /// Adds the head of an HTTP/1.1 response with the body `text` to the buffer.
+    fn push_head<'a>(
         &mut self,
         status: StatusCode,
         headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
@@ -103,7 +118,6 @@ impl Output {
             push_header("connection", b"close");
         }
         into.extend_from_slice(b"\r\n");
-        into.extend_from_slice(text);
     }
 
     /// Writes and flushes the buffered responses, and then empties the buffer. After `Pending`, the next call
@@ -113,8 +127,13 @@ impl Output {
         stream: &mut S,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        while self.sent_bytes < self.bytes.len() {
-            match ready!(Pin::new(&mut *stream).poll_write(context, &self.bytes[self.sent_bytes..]))? {
+        let large_body = self.large_body.as_ref().map_or(&[][..], |(body, _)| body);
+        while self.sent_bytes < self.bytes.len() + large_body.len() {
+            let rest = match self.sent_bytes.checked_sub(self.bytes.len()) {
+                None => &self.bytes[self.sent_bytes..],
+                Some(sent_of_body) => &large_body[sent_of_body..],
+            };
+            match ready!(Pin::new(&mut *stream).poll_write(context, rest))? {
                 0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
                 bytes => self.sent_bytes += bytes,
             }
@@ -123,6 +142,7 @@ impl Output {
             ready!(Pin::new(stream).poll_flush(context))?;
             self.sent_bytes = 0;
             self.bytes.clear();
+            self.large_body = None;
             // A large response may have grown the buffer. Keep only enough memory for ordinary batches.
             self.bytes.shrink_to(2 * MAX_BATCH_BYTES);
         }

@@ -10,17 +10,17 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use axum::response::IntoResponse;
+use axum::response::Response;
 use futures_util::future::BoxFuture;
 
 use super::output::{Answer, collect_body};
 use super::parse::MAX_HEADERS;
 use crate::app::{App, Policy};
 use crate::clients::Client;
+use crate::http::access::Caller;
 use crate::http::body::{COPIES, FREE_BYTES};
 use crate::http::guard::{self, Pass};
 use crate::http::idempotency::check_key;
-use crate::http::problem::ApiError;
 use crate::http::service;
 use crate::http::target::{Route, Target, parse_service_target};
 use crate::traces;
@@ -114,8 +114,15 @@ impl Repeats {
         }
         // The rate limit still applies. `admit` returns how many requests may proceed.
         let may_call = || guard::admit(&pass.policy, client, arrived, 1) == 1;
-        let replied =
-            service::try_call(app, &head.service, body, id, pass.caller.as_ref(), arrived, &may_call)?;
+        let replied = service::try_call(
+            app,
+            Caller { address: client.address },
+            &head.service,
+            (body, id),
+            pass.caller.as_ref(),
+            arrived,
+            &may_call,
+        )?;
         // `unchecked` may still hold the head of an earlier request that has failed the checks. After this
         // call's success, `mark_head_as_checked` would trust that head. So forget it.
         self.unchecked = None;
@@ -124,11 +131,11 @@ impl Repeats {
 }
 
 /// Waits for the service's reply, and returns it as an answer. Counts the answer's status in `app.counters`.
-async fn await_answer(app: &App, replied: impl Future<Output = Result<Vec<u8>, ApiError>>) -> Answer {
+async fn await_answer(app: &App, replied: impl Future<Output = Result<Vec<u8>, Box<Response>>>) -> Answer {
     let answer = match replied.await {
         Ok(text) => Answer::Json(text),
         // Box this future, so that the futures of all other calls stay small.
-        Err(failure) => Box::pin(collect_body(failure.into_response())).await,
+        Err(response) => Box::pin(collect_body(*response)).await,
     };
     app.counters.count_answers(answer.status().as_u16(), 1);
     answer

@@ -7,6 +7,7 @@ use disruptor_api::Code;
 use disruptor_engine::PublishError;
 use disruptor_service::{CallError, Failure, FailureKind};
 
+use crate::http::body::memory_full;
 use crate::http::problem::ApiError;
 use crate::http::target::Route;
 use crate::services::{RequestError, ServiceHost};
@@ -20,6 +21,7 @@ pub(super) fn to_http_error(service: &ServiceHost, route: Route<'_>, error: Requ
         RequestError::Service(error) => call_failure(service, route, error),
         RequestError::Invalid(detail) => ApiError::bad_request(detail).code(Code::InvalidInput),
         RequestError::Stopping => ApiError::later("the server is stopping"),
+        RequestError::NoMemory => memory_full("the server has no memory for the answer now"),
         RequestError::NoQuery => no_query(service, route),
         RequestError::Reply(sequence, error) => internal(format!(
             "the service replied at sequence {sequence}, but not with JSON or postcard: {error}"

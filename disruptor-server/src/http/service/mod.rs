@@ -15,14 +15,15 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 use disruptor_cluster::Turn;
+use disruptor_engine::memory::{Reservation, Use};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::access::{Access, Caller};
-use super::body::read_all;
+use super::body::{COPIES, FREE_BYTES, read_all, with_reservation};
 use super::extract::{Path, Query};
 use super::idempotency::idempotency_key;
 use super::lookup::{find, service_of};
@@ -30,7 +31,7 @@ use super::problem::{ApiError, OtherResponses};
 use super::target::{Route, Target};
 use super::{IGNORE_LOGGED, OnLogged, Shared};
 use crate::app::App;
-use crate::services::{QueryLimits, Replied, RequestError, Responding, ServiceHost};
+use crate::services::{Answers, QueryLimits, Replied, RequestError, Responding, ServiceHost};
 use failure::to_http_error;
 use input::{DEFAULT_TIMEOUT_SECONDS, SIZE_HELP, check_size, check_timeout, decode, no_input};
 use wait::{read_index, run_queries, send_with_retries, wait_for_reply};
@@ -222,8 +223,8 @@ pub(super) async fn respond(
 
     let timeout = check_timeout(options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS))?;
     let id = if route == Route::Call { idempotency_key(headers)? } else { None };
-    // `_memory` keeps the body counted in the memory budget until this function returns.
-    let (body, _memory) = read_all(app, name, caller, headers, body).await.map_err(with_size_help)?;
+    // `memory` keeps the body counted in the memory budget until this function returns.
+    let (body, mut memory) = read_all(app, name, caller, headers, body).await.map_err(with_size_help)?;
     check_size(&body, max_bytes)?;
     // Convert a text body to plain UTF-8. The service parses it later.
     let body = decode(body, headers)?;
@@ -234,19 +235,47 @@ pub(super) async fn respond(
     let replied = match route {
         Route::Call if body.is_empty() => return Err(no_input()),
         Route::Call => {
+            // The reply can't be refused once the call is in the log, so wait for its memory now.
+            let reply_bytes = service.backend.expected_reply_bytes();
+            if reply_bytes > FREE_BYTES {
+                memory.reserve_total((memory.bytes() + COPIES * reply_bytes).min(memory.max_bytes())).await?;
+            }
             let call = || service.backend.call(&body, id, identity.as_ref(), arrived);
-            call_and_wait(app, &service, arrived, timeout, call, on_logged).await
+            call_and_wait(app, &service, arrived, timeout, call, on_logged).await.map(|replied| {
+                let memory = charge_reply(app, name, caller, &replied);
+                (replied, memory)
+            })
         }
         Route::Query(query) => {
             let (limits, _turn) = limits_of_query(app, &service, options, arrived, timeout).await?;
-            let answers = run_queries(app, &service, query, identity.as_ref(), &[&body], limits).await;
-            answers.and_then(|mut answers| answers.next().expect("each query has an answer"))
+            let account = memory.account();
+            let answers =
+                run_queries(app, &service, &account, query, identity.as_ref(), &[&body], limits).await;
+            answers.and_then(|Answers { mut list, memory, .. }| {
+                let replied = list.pop().expect("the query has an answer")?;
+                Ok((replied, (memory.bytes() > 0).then_some(memory)))
+            })
         }
     };
-    let replied = replied.map_err(|error| to_http_error(&service, route, error))?;
-    let mut response = Response::new(replied.text.into());
+    let (replied, reply_memory) = replied.map_err(|error| to_http_error(&service, route, error))?;
+    Ok(json_response(replied.text, reply_memory))
+}
+
+/// Counts a large reply to a call against the budget.
+fn charge_reply(app: &App, service: &str, caller: Caller, replied: &Replied) -> Option<Reservation> {
+    let charge =
+        || app.memory.account(service).with_client(caller.address).charge(Use::Requests, replied.text.len());
+    (replied.text.len() > FREE_BYTES).then(charge)
+}
+
+/// Returns a response that holds `memory` until the client has received it.
+fn json_response(text: Vec<u8>, memory: Option<Reservation>) -> Response {
+    let mut response = Response::new(Body::empty());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(response)
+    match memory {
+        Some(memory) => with_reservation(response.into_parts().0, text.into(), memory),
+        None => response.map(|_| text.into()),
+    }
 }
 
 /// Adds the help for services to the error for a body that is too large. Other errors stay as they are.
@@ -291,18 +320,22 @@ async fn limits_of_query(
 ///
 /// `id` is the idempotency key, and `may_call` checks the rate limit. Returns `None` if the call wasn't
 /// appended. The request must then go through `respond`, which retries or reports the error.
-pub(super) fn try_call(
-    app: &App,
+///
+/// The future gives a whole response instead of a body if the call fails, or if its reply is large.
+pub(super) fn try_call<'a>(
+    app: &'a App,
+    caller: Caller,
     name: &str,
-    body: &[u8],
-    id: Option<&str>,
+    (body, id): (&[u8], Option<&str>),
     identity: Option<&disruptor_service::Caller>,
     arrived: Instant,
     may_call: &dyn Fn() -> bool,
-) -> Option<impl Future<Output = Result<Vec<u8>, ApiError>> + use<>> {
+) -> Option<impl Future<Output = Result<Vec<u8>, Box<Response>>> + use<'a>> {
     let hosted = app.pipelines.get(name)?;
     let service = hosted.pipeline.service()?;
-    if body.len() > hosted.pipeline.stream().max_event_bytes() {
+    if body.len() > hosted.pipeline.stream().max_event_bytes()
+        || service.backend.expected_reply_bytes() > FREE_BYTES
+    {
         return None;
     }
     // This counts the call against the rate limit, so it must be the last check.
@@ -314,6 +347,10 @@ pub(super) fn try_call(
     Some(async move {
         let deadline = arrived + Duration::from_secs_f64(DEFAULT_TIMEOUT_SECONDS);
         let replied = wait_for_reply(responding, deadline).await;
-        replied.map(|replied| replied.text).map_err(|error| to_http_error(&service, Route::Call, error))
+        let replied = replied.map_err(|error| to_http_error(&service, Route::Call, error).into_response())?;
+        match charge_reply(app, &service.name, caller, &replied) {
+            None => Ok(replied.text),
+            memory => Err(Box::new(json_response(replied.text, memory))),
+        }
     })
 }

@@ -3,12 +3,14 @@
 use std::time::{Duration, Instant};
 
 use disruptor_cluster::Turn;
+use disruptor_engine::memory::{Account, Use};
 use disruptor_service::CallError;
 
 use crate::app::App;
+use crate::http::body::{count_refusal, resize_patiently};
 use crate::http::commits::unconfirmed;
 use crate::http::problem::ApiError;
-use crate::services::{Answers, Changed, QueryLimits, Replied, RequestError, Responding, ServiceHost};
+use crate::services::{Answers, Changed, Payer, QueryLimits, Replied, RequestError, Responding, ServiceHost};
 
 /// How long a request waits for a recovery to end. Most recoveries are short.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,17 +41,45 @@ pub(super) async fn read_index(
     }
 }
 
-/// Submits queries, with retries for up to `limits.timeout`, and then waits for the replies. The wait for the
-/// replies needs no timeout here, because the query applies its own, with an error that names the cause.
+/// Answers at least the first of the queries. If the budget has no room for that answer, this waits for the
+/// memory, and runs the query again.
 pub(super) async fn run_queries(
     app: &App,
     service: &ServiceHost,
+    account: &Account,
     name: Option<&str>,
     identity: Option<&disruptor_service::Caller>,
     bodies: &[&[u8]],
     limits: QueryLimits,
 ) -> Result<Answers, RequestError> {
-    let query = || service.backend.query(name, bodies, identity, limits);
+    let mut reserved = None;
+    loop {
+        let payer = Payer { account, has_reserved: reserved.is_some() };
+        let answers = run_round(app, service, payer, name, identity, bodies, limits).await?;
+        if !answers.list.is_empty() {
+            return Ok(answers);
+        }
+        let reservation = reserved.insert(account.empty(Use::Requests));
+        // Box this future, so that the futures of all other queries stay small.
+        if !Box::pin(resize_patiently(reservation, answers.lacking_bytes)).await {
+            count_refusal(app);
+            return Err(RequestError::NoMemory);
+        }
+    }
+}
+
+/// Submits queries, with retries for up to `limits.timeout`, and then waits for the replies. The wait for the
+/// replies needs no timeout here, because the query applies its own, with an error that names the cause.
+async fn run_round(
+    app: &App,
+    service: &ServiceHost,
+    payer: Payer<'_>,
+    name: Option<&str>,
+    identity: Option<&disruptor_service::Caller>,
+    bodies: &[&[u8]],
+    limits: QueryLimits,
+) -> Result<Answers, RequestError> {
+    let query = || service.backend.query(name, bodies, identity, limits, payer);
     let responding = send_with_retries(app, service, limits.arrived, limits.timeout, query).await?;
     // `after` is a sequence that the service must have processed before it answers, or negative if there is
     // none.

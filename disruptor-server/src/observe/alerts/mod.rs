@@ -20,6 +20,7 @@ use std::time::{Duration, Instant, SystemTime};
 use disruptor_api::{Alert, AlertKind, AlertOverrides, PipelineState, Problem, ServicePhase, build};
 use disruptor_engine::AlertLimits;
 use disruptor_engine::health::{Reading, Tracker};
+use disruptor_engine::memory::Use;
 use disruptor_engine::system::LimitUse;
 
 use super::disk::Space;
@@ -43,6 +44,8 @@ pub(super) struct Observed {
     pub(super) unreadable_letters: BTreeMap<String, String>,
     pub(super) space: Option<Space>,
     pub(super) limits: Vec<LimitUse>,
+    /// What the memory budget has recently had no room for.
+    pub(super) shortages: Vec<Use>,
     /// Where pipelines conflict with the configuration.
     pub(super) configuration: Vec<(String, Problem)>,
     pub(super) has_failed_reload: bool,
@@ -322,6 +325,7 @@ fn is_found_stuck(found: &[Finding], stage: &str) -> bool {
 fn find_in_server(observed: &Observed, found: &mut Vec<Finding>) {
     found.extend(observed.space.and_then(rules::disk));
     found.extend(observed.limits.iter().filter_map(rules::system_limit));
+    found.extend(observed.shortages.iter().copied().map(rules::memory));
     found.extend(observed.configuration.iter().map(|(name, it)| rules::configuration(it).of(name)));
     found.extend(observed.has_failed_reload.then(rules::failed_reload));
     found.extend(rules::servers_down(&observed.down));

@@ -11,6 +11,7 @@ use disruptor_api::AlertLevel::{Critical, Warning};
 use disruptor_api::{
     AlertKind, InputState, InputStatus, PipelineState, PipelineStatus, Problem, ServicePhase,
 };
+use disruptor_engine::memory::Use;
 use disruptor_engine::system::LimitUse;
 
 use super::finding::{Finding, capitalize};
@@ -48,6 +49,19 @@ pub(super) fn system_limit(&LimitUse { limit, used, max, .. }: &LimitUse) -> Opt
     let text = format!("The server uses {used} of the {max} {} that the OS allows", limit.name());
     let help = format!("At the limit, connections and pipelines fail: {}.", limit.advice());
     Some(Finding::new(level, AlertKind::SystemLimit, text, help).with_key(limit.name()))
+}
+
+/// Reports what a shortage of the memory budget has cost.
+pub(super) fn memory(purpose: Use) -> Finding {
+    let effect = match purpose {
+        Use::Replies => "services drop replies that a retry would get, or close sessions",
+        Use::Leases => "consumer groups lease fewer events than `max_pending` allows",
+        Use::Outcomes => "stages wait before their next rejection or dead letter",
+        _ => "the server refuses requests or connections",
+    };
+    let text = format!("The memory budget is short, so {effect}");
+    let help = "This ends when the load drops. If it persists, raise `server.memory`.";
+    Finding::new(Warning, AlertKind::Memory, text, help).with_key(purpose.name())
 }
 
 /// Reports why the pipeline `name` takes no events. Returns `None` for the outage of a service.

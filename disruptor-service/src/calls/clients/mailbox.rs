@@ -23,12 +23,14 @@ struct Inner<R> {
     /// Each with the number of its call.
     replies: Vec<(u64, Answer<R>)>,
     is_closed: bool,
+    is_abandoned: bool,
     waker: Option<Waker>,
 }
 
 impl<R> Mailbox<R> {
     pub(crate) fn new() -> Self {
-        let inner = Mutex::new(Inner { replies: Vec::new(), is_closed: false, waker: None });
+        let inner =
+            Mutex::new(Inner { replies: Vec::new(), is_closed: false, is_abandoned: false, waker: None });
         Self { inner, send: OnceLock::new() }
     }
 
@@ -39,7 +41,22 @@ impl<R> Mailbox<R> {
         // `answers` must come first in the `zip`. Otherwise `zip` would advance `first_number..` once more
         // after the last answer, which could overflow.
         let numbered = answers.zip(first_number..).map(|(answer, number)| (number, answer));
-        lock(&self.inner).replies.extend(numbered);
+        let mut inner = lock(&self.inner);
+        if inner.is_abandoned {
+            drop(inner);
+            return numbered.for_each(drop);
+        }
+        inner.replies.extend(numbered);
+    }
+
+    /// Drops all replies from now on, because the connection is gone. The collector has the mailbox until it
+    /// has answered the connection's last call.
+    pub(crate) fn abandon(&self) {
+        let mut inner = lock(&self.inner);
+        inner.is_abandoned = true;
+        let replies = std::mem::take(&mut inner.replies);
+        drop(inner);
+        drop(replies);
     }
 
     /// Ends the connection. Its client must connect again, and resend its unanswered calls.

@@ -15,4 +15,4 @@ mod table;
 pub(crate) use mailbox::Mailbox;
 pub use mailbox::SendReplies;
 pub use table::LastReply;
-pub(crate) use table::{Clients, Resumed};
+pub(crate) use table::{Clients, MAX_STORED_BYTES, Resumed};

@@ -26,10 +26,11 @@ const CLIENT_TIMEOUT_NANOS: u64 = 600 * 1_000_000_000;
 
 /// Above these limits, the clients that have been silent for the longest are forgotten early.
 const MAX_CLIENTS: usize = 100_000;
-const MAX_STORED_BYTES: usize = 64 << 20;
+pub(crate) const MAX_STORED_BYTES: usize = 64 << 20;
 
-/// Above this, a client loses its own oldest replies. In a full table, it keeps only the small share.
-const MAX_CLIENT_BYTES: usize = 16 << 20;
+/// Above this part of the table's limit, a client loses its own oldest replies. In a full table, it keeps
+/// only the small share.
+const CLIENT_SHARE_DIVISOR: usize = 4;
 const SMALL_SHARE_BYTES: usize = 256 << 10;
 
 /// The sequence before the log's first entry.
@@ -50,6 +51,9 @@ pub(crate) struct Clients<R> {
     stored_bytes: usize,
     /// The time from which a client may have expired.
     next_expiry: u64,
+    max_bytes: usize,
+    /// Whether replies or clients were dropped to make room, since the last `take_shortage`.
+    has_shortage: bool,
 }
 
 #[derive(Clone)]
@@ -305,7 +309,35 @@ impl<R> Clients<R> {
     /// Creates an empty table. Any client with a logged call up to the sequence `forgotten_up_to` counts as
     /// forgotten.
     pub(crate) fn new(forgotten_up_to: Sequence) -> Self {
-        Self { current: None, others: HashMap::new(), forgotten_up_to, stored_bytes: 0, next_expiry: 0 }
+        Self {
+            current: None,
+            others: HashMap::new(),
+            forgotten_up_to,
+            stored_bytes: 0,
+            next_expiry: 0,
+            max_bytes: MAX_STORED_BYTES,
+            has_shortage: false,
+        }
+    }
+
+    /// Returns the memory that the table takes.
+    #[inline]
+    pub(crate) fn bytes(&self) -> usize {
+        self.stored_bytes + self.others.len() * size_of::<(u128, Client<R>)>()
+    }
+
+    /// Sets the limit for `bytes`, and forgets the clients that exceed it or have expired by `now`.
+    #[inline]
+    pub(crate) fn set_limit(&mut self, max_bytes: usize, now: u64) {
+        self.max_bytes = max_bytes;
+        if now >= self.next_expiry || self.is_full() {
+            self.forget_silent_clients(now);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn take_shortage(&mut self) -> bool {
+        std::mem::take(&mut self.has_shortage)
     }
 
     /// Stores the reply to a client's call.
@@ -331,9 +363,11 @@ impl<R> Clients<R> {
                 let reply = reply.ok_or(NoReply::Skipped);
                 let added_bytes = client.push_next(stamp, reply, reply_bytes);
                 self.stored_bytes += added_bytes;
-                if client.bytes > MAX_CLIENT_BYTES {
+                let max_client_bytes = (self.max_bytes / CLIENT_SHARE_DIVISOR).max(SMALL_SHARE_BYTES);
+                if client.bytes > max_client_bytes {
                     // Go down to 3/4 of the limit, which leaves room for the next calls.
-                    let freed_bytes = client.drop_oldest_replies(MAX_CLIENT_BYTES / 4 * 3);
+                    let freed_bytes = client.drop_oldest_replies(max_client_bytes / 4 * 3);
+                    self.has_shortage = true;
                     self.stored_bytes -= freed_bytes;
                 }
             }
@@ -375,12 +409,12 @@ impl<R> Clients<R> {
 
     #[inline]
     fn is_full(&self) -> bool {
-        self.others.len() >= MAX_CLIENTS || self.stored_bytes > MAX_STORED_BYTES
+        self.others.len() >= MAX_CLIENTS || self.bytes() > self.max_bytes
     }
 
     /// Whether the table is over 90% full.
     fn is_nearly_full(&self) -> bool {
-        self.others.len() > MAX_CLIENTS / 10 * 9 || self.stored_bytes > MAX_STORED_BYTES / 10 * 9
+        self.others.len() > MAX_CLIENTS / 10 * 9 || self.bytes() > self.max_bytes / 10 * 9
     }
 
     /// Forgets the clients that have been silent for `CLIENT_TIMEOUT_NANOS`. Then forgets further clients,
@@ -388,7 +422,8 @@ impl<R> Clients<R> {
     #[cold]
     pub(crate) fn forget_silent_clients(&mut self, now: u64) {
         // Trim the large clients first. Otherwise small clients would be forgotten to make room for them.
-        if self.stored_bytes > MAX_STORED_BYTES {
+        self.has_shortage |= self.is_full();
+        if self.bytes() > self.max_bytes {
             self.drop_oldest_replies_of_large_clients();
         }
         for (last_call, id) in self.others_by_last_call() {
@@ -404,6 +439,7 @@ impl<R> Clients<R> {
             }
             self.forgotten_up_to = self.forgotten_up_to.max(last_call.sequence);
         }
+        self.others.shrink_to(2 * self.others.len());
         // Look for expired clients again after a tenth of the timeout, and not at every call.
         self.next_expiry = now.saturating_add(CLIENT_TIMEOUT_NANOS / 10);
     }
@@ -601,7 +637,7 @@ mod tests {
                 Some(number),
                 1 << 20,
             );
-            assert!(clients.stored_bytes <= MAX_STORED_BYTES + MAX_CLIENT_BYTES);
+            assert!(clients.stored_bytes <= MAX_STORED_BYTES + MAX_STORED_BYTES / CLIENT_SHARE_DIVISOR);
         }
         let outcome = |id, number| clients.resume(id, Some(-1), 1_001).expect("it is known").outcome(number);
         assert_eq!((outcome(0, 0), outcome(10, 99)), (Ok(Answer::new(0, 7)), Ok(Answer::new(1_000, 99))));

@@ -22,7 +22,7 @@ use crate::base::sync::lock;
 use crate::channels::outbox::{Mismatch, Outbox};
 use crate::channels::request::{Action, Answer, Batch, Request, encode};
 use crate::channels::route::is_same_name;
-use crate::channels::table::{Problem, Progress, is_full, is_in_use};
+use crate::channels::table::{Problem, Progress, is_in_use};
 use crate::ring::ports::Ports;
 use crate::run::shared::Shared;
 use crate::stored::position::Position;
@@ -270,7 +270,7 @@ impl<D: Declaration> Courier<'_, D> {
     /// Wakes the service's supervisor if the channel is full. The supervisor makes room in the outbox, by
     /// logging the confirmed deliveries. It also decides whether clients' calls wait or fail.
     fn wake_if_full(&self) {
-        if self.with_outbox(|outbox| is_full(outbox, self.shared.config.max_backlog)) {
+        if self.with_outbox(|outbox| self.ports.channels.is_full(outbox, self.shared.config.max_backlog)) {
             self.ports.signals.supervisor.wake();
         }
     }

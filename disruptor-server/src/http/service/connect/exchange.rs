@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use disruptor_api::wire::{Frame, MAX_QUERIES, OK, Outcome};
+use disruptor_engine::memory::Use;
 use disruptor_service::__private::{Fate, SendReplies};
 use disruptor_service::{CallError, CloseReason, Ending};
 use futures_util::FutureExt;
@@ -20,11 +21,11 @@ use super::queries::Queries;
 use super::silence::Silence;
 use super::socket::{End, Socket};
 use super::{Peer, SERVICE_TIMEOUT, leadership};
-use crate::http::body::refuse_for_memory;
+use crate::http::body::{FREE_BYTES, refuse_for_memory};
 use crate::http::problem::ApiError;
 use crate::http::service::input::{no_input, too_large};
 use crate::http::service::wait::wait_for_change;
-use crate::services::{Calls, Changed, Encoding};
+use crate::services::{Calls, Changed, Encoding, MAX_REPLIES_BYTES};
 
 /// How long a client may be idle or not read, if the server is stopping or other requests need its memory.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -149,8 +150,9 @@ impl Exchange {
         }
         self.write_replies();
         let is_sent = matches!(self.socket.poll_send(context), Poll::Ready(Ok(())));
-        self.charge_buffers();
-        is_sent && self.calls.as_ref().is_ok_and(|calls| !calls.has_outcomes())
+        self.charge_buffers().is_ok()
+            && is_sent
+            && self.calls.as_ref().is_ok_and(|calls| !calls.has_outcomes())
     }
 
     pub(super) fn into_socket(self) -> Socket {
@@ -207,7 +209,7 @@ impl Exchange {
                 break;
             }
         }
-        self.charge_buffers();
+        self.charge_buffers()?;
         while let Some(tick) = self.ticks.poll(context) {
             self.check_progress(tick)?;
             self.send_heartbeat(tick, context)?;
@@ -215,10 +217,40 @@ impl Exchange {
         Ok(())
     }
 
-    /// Counts this connection's buffers against the memory budget.
-    fn charge_buffers(&mut self) {
-        let bytes_held_by_calls = self.calls.as_ref().map_or(0, |calls| calls.held_bytes());
-        self.socket.charge_buffers(bytes_held_by_calls);
+    /// Counts this connection's buffers, and the replies to its calls, against the memory budget.
+    ///
+    /// Fails if the replies that wait for the client exceed all that requests may have. That happens only if
+    /// they are far larger than was expected when their calls were admitted. The service can't wait for a
+    /// client, so the connection must go.
+    fn charge_buffers(&mut self) -> Result<(), End> {
+        let Ok(calls) = &self.calls else {
+            self.socket.charge_buffers(0);
+            return Ok(());
+        };
+        let reply_bytes = calls.reply_bytes();
+        self.socket.charge_buffers(calls.held_bytes() + self.unanswered_calls * reply_bytes);
+        let beyond_first = calls.waiting_outcomes().saturating_sub(1) * reply_bytes;
+        if beyond_first > MAX_REPLIES_BYTES && beyond_first > self.peer.account.share(Use::Requests) {
+            return Err(refuse_for_memory(
+                &self.peer.app,
+                "the client's unread replies take too much memory",
+            )
+            .into());
+        }
+        Ok(())
+    }
+
+    /// Reserves the memory for the reply to one more call, which can't be refused once the call is in the
+    /// log. Returns how many calls may be unanswered now. Fails if no reply will come and free memory.
+    fn reserve_for_reply(&mut self) -> Result<usize, End> {
+        let Ok(calls) = &self.calls else { return Ok(usize::MAX) };
+        let (count, reply_bytes) = (self.unanswered_calls + 1, calls.reply_bytes().max(1));
+        match self.socket.reserve_buffers(calls.held_bytes() + count * reply_bytes) {
+            Some(spare_bytes) => Ok(count + spare_bytes / reply_bytes),
+            None if self.unanswered_calls > 0 => Ok(self.unanswered_calls),
+            None if reply_bytes <= FREE_BYTES => Ok(count),
+            None => Err(refuse_for_memory(&self.peer.app, "the server has no memory for a reply now").into()),
+        }
     }
 
     /// Begins to end the connection: no more frames are read, but the requests in flight are still answered.
@@ -276,6 +308,7 @@ impl Exchange {
     fn read_frames(&mut self, context: &mut Context<'_>) -> Result<(), End> {
         // `window` is the number of calls that may be unanswered. It shrinks while replies are large.
         let max_unanswered = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
+        let mut reserved_replies = 0;
         while self.may_read(max_unanswered) {
             if self.inbox.poll_frame(&self.peer, &mut self.socket, context)?.is_pending() {
                 // No frame is ready. The server has read everything, unless the rate limit holds back frames.
@@ -288,6 +321,12 @@ impl Exchange {
             let is_at_limit = self.unanswered_calls >= max_unanswered;
             if is_at_limit && self.inbox.has_requests() {
                 break;
+            }
+            if self.unanswered_calls >= reserved_replies && self.inbox.is_at_call() {
+                reserved_replies = self.reserve_for_reply()?;
+                if self.unanswered_calls >= reserved_replies {
+                    break;
+                }
             }
             self.handle_frame()?;
         }
@@ -556,7 +595,10 @@ impl Exchange {
         let read_timeout = self.peer.app.settings().limits.read_timeout.0;
         // Only a client with a session has an allowed silence.
         let usual = self.silence.of_client.unwrap_or(read_timeout);
-        let is_urgent = self.peer.app.is_stopping() || self.socket.holds_contended_memory();
+        let holds_answers = self.queries.unanswered() > 0 && self.socket.has_unsent_bytes();
+        let is_urgent = self.peer.app.is_stopping()
+            || self.socket.holds_contended_memory()
+            || (holds_answers && self.peer.account.is_contended(Use::Requests));
         if is_urgent { usual.min(SHORT_TIMEOUT) } else { usual }
     }
 

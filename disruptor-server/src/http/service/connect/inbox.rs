@@ -146,6 +146,12 @@ impl Inbox {
         self.allowed_requests + self.waiting_requests > 0
     }
 
+    /// Whether the next frame is a call.
+    pub(super) fn is_at_call(&self) -> bool {
+        let next = Frames::at(&self.message, self.offset).next();
+        matches!(next, Some(Ok(Frame::Call { .. } | Frame::BinaryCall { .. })))
+    }
+
     /// Whether requests wait for the rate limit.
     pub(super) fn is_throttled(&self) -> bool {
         self.next_second.is_some()

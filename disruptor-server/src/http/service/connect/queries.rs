@@ -1,7 +1,8 @@
 //! The queries in flight on one connection.
 //!
 //! Queries that arrive together and differ only in their bodies run as one batch. They share a read index, a
-//! timeout and a turn at the stage's state, each of which costs more than a small query itself.
+//! timeout and a turn at the stage's state, each of which costs more than a small query itself. If the
+//! answers are large, the batch runs in rounds, and the next round waits until the socket has taken the last.
 
 use std::iter::{self, Zip};
 use std::pin::Pin;
@@ -13,7 +14,7 @@ use std::vec;
 use disruptor_api::wire::LINEARIZABLE;
 use disruptor_engine::memory::{Reservation, Use};
 use disruptor_service::CallError;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
@@ -24,14 +25,14 @@ use crate::http::service::failure::to_http_error;
 use crate::http::service::input::{check_size, check_timeout};
 use crate::http::service::wait::{read_index, run_queries};
 use crate::http::target::Route;
-use crate::services::{QueryLimits, Replied, RequestError};
+use crate::services::{Answers, QueryLimits, Replied, RequestError};
 
 /// The memory of a running query, without its body.
 const QUERY_BYTES: usize = 2 << 10;
 
 type Outcome = Result<Replied, ApiError>;
 
-/// One for each query of a batch.
+/// One for each query of a round.
 type Outcomes = Box<dyn Iterator<Item = Outcome> + Send>;
 
 /// The numbers of a batch's queries. A cancelled query has none.
@@ -55,19 +56,31 @@ struct Batch {
     bodies: Vec<u8>,
     /// A zero, and then the end of each body.
     offsets: Vec<usize>,
+    /// How many queries have their outcomes.
+    answered: usize,
+    /// Limits the bodies that a round parses.
+    max_round_queries: usize,
+    /// Set once one body has failed a round. Queries change nothing, so each can run again, alone.
+    runs_singly: bool,
     memory: Reservation,
+}
+
+struct Round {
+    outcomes: Outcomes,
+    /// The number of the outcomes, and the batch, if it has further queries.
+    rest: Option<(usize, Batch)>,
 }
 
 struct Running {
     numbers: Numbers,
-    outcomes: BoxFuture<'static, Outcomes>,
+    round: BoxFuture<'static, Round>,
 }
 
 impl Future for Running {
-    type Output = (Numbers, Outcomes);
+    type Output = (Numbers, Round);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.outcomes.poll_unpin(context).map(|outcomes| (std::mem::take(&mut self.numbers), outcomes))
+        self.round.poll_unpin(context).map(|round| (std::mem::take(&mut self.numbers), round))
     }
 }
 
@@ -85,8 +98,8 @@ impl Queries {
     pub(super) fn add(&mut self, number: u64, name: &str, body: &[u8], after: i64, timeout_millis: u32) {
         self.unanswered += 1;
         if let Err(refusal) = self.try_add(number, name, body, after, timeout_millis) {
-            let outcomes = Box::pin(async { fail_all(refusal) });
-            self.running.push(Running { numbers: vec![Some(number)], outcomes });
+            let round = Box::pin(async { fail_all(refusal) });
+            self.running.push(Running { numbers: vec![Some(number)], round });
         }
     }
 
@@ -116,6 +129,9 @@ impl Queries {
                 arrived: Instant::now(),
                 bodies: Vec::new(),
                 offsets: vec![0],
+                answered: 0,
+                max_round_queries: usize::MAX,
+                runs_singly: false,
                 memory: peer.account.empty(Use::Requests),
             };
             (Vec::new(), batch)
@@ -130,8 +146,15 @@ impl Queries {
     }
 
     fn start_open_batch(&mut self) {
-        if let Some((numbers, batch)) = self.open.take().filter(|(numbers, _)| !numbers.is_empty()) {
-            self.running.push(Running { numbers, outcomes: Box::pin(batch.run(Arc::clone(&self.peer))) });
+        if let Some((numbers, batch)) = self.open.take() {
+            self.start_round(numbers, batch);
+        }
+    }
+
+    /// The round begins when `running` is next polled, which is after `finished` has been written.
+    fn start_round(&mut self, numbers: Numbers, batch: Batch) {
+        if numbers.iter().any(Option::is_some) {
+            self.running.push(Running { numbers, round: Box::pin(batch.run(Arc::clone(&self.peer))) });
         }
     }
 
@@ -162,51 +185,79 @@ impl Queries {
                 return Some(answer);
             }
             self.finished = None;
-            let Poll::Ready(Some((numbers, outcomes))) = self.running.poll_next_unpin(context) else {
+            let Poll::Ready(Some((mut numbers, round))) = self.running.poll_next_unpin(context) else {
                 return None;
             };
-            self.finished = Some(iter::zip(numbers, outcomes));
+            if let Some((answered, batch)) = round.rest {
+                self.start_round(numbers.split_off(answered), batch);
+            }
+            self.finished = Some(iter::zip(numbers, round.outcomes));
         }
     }
 }
 
-fn fail_all(error: ApiError) -> Outcomes {
-    Box::new(iter::repeat(error).map(Err))
+fn fail_all(error: ApiError) -> Round {
+    Round { outcomes: Box::new(iter::repeat(error).map(Err)), rest: None }
 }
 
 impl Batch {
-    async fn run(self, peer: Arc<Peer>) -> Outcomes {
-        let Self { name, after, timeout, arrived, bodies, offsets, memory } = self;
-        let mut limits = QueryLimits { after, timeout, arrived };
-        if after == LINEARIZABLE {
+    async fn run(mut self, peer: Arc<Peer>) -> Round {
+        let mut limits = QueryLimits { after: self.after, timeout: self.timeout, arrived: self.arrived };
+        if self.after == LINEARIZABLE {
             match read_index(&peer.app, &peer.service, limits).await {
-                Ok((sequence, _)) => limits.after = sequence,
+                Ok((sequence, _)) => (self.after, limits.after) = (sequence, sequence),
                 Err(error) => return fail_all(error),
             }
         }
-        let name = Some(name).filter(|name| !name.is_empty());
+        let name = Some(self.name.clone()).filter(|name| !name.is_empty());
         let explain = {
             let (service, name) = (Arc::clone(&peer.service), name.clone());
             move |error| to_http_error(&service, Route::Query(name.as_deref()), error)
         };
-        let run = |bodies| {
-            run_queries(&peer.app, &peer.service, name.as_deref(), peer.identity.as_ref(), bodies, limits)
-        };
-        let bodies = Vec::from_iter(offsets.windows(2).map(|bounds| &bodies[bounds[0]..bounds[1]]));
-        let answers = match run(&bodies).await {
-            Ok(answers) => answers,
-            // One body has failed the batch. Queries change nothing, so each can run again, alone.
-            Err(RequestError::Invalid(_) | RequestError::Service(CallError::QueryPanicked { .. }))
-                if bodies.len() > 1 =>
-            {
-                let alone = join_all(bodies.chunks(1).map(run)).await.into_iter();
-                Box::new(alone.map(|answers| answers?.next().expect("each query has an answer")))
+        let Peer { app, service, account, identity, .. } = &*peer;
+        loop {
+            let bodies = self.next_bodies();
+            let ran =
+                run_queries(app, service, account, name.as_deref(), identity.as_ref(), &bodies, limits).await;
+            match ran {
+                Ok(Answers { list, memory, .. }) => {
+                    let count = list.len();
+                    return self.end_round(
+                        count,
+                        list.into_iter().map(move |answer| {
+                            let _held = &memory;
+                            answer.map_err(&explain)
+                        }),
+                    );
+                }
+                Err(
+                    error @ (RequestError::Invalid(_)
+                    | RequestError::Service(CallError::QueryPanicked { .. })),
+                ) => {
+                    if bodies.len() == 1 {
+                        return self.end_round(1, iter::once(Err(explain(error))));
+                    }
+                    self.runs_singly = true;
+                }
+                Err(error) => return fail_all(explain(error)),
             }
-            Err(error) => return fail_all(explain(error)),
-        };
-        Box::new(answers.map(move |answer| {
-            let _held = &memory;
-            answer.map_err(&explain)
-        }))
+        }
+    }
+
+    fn next_bodies(&self) -> Vec<&[u8]> {
+        let count = if self.runs_singly { 1 } else { self.max_round_queries };
+        let bounds = self.offsets[self.answered..].windows(2).take(count);
+        bounds.map(|bounds| &self.bodies[bounds[0]..bounds[1]]).collect()
+    }
+
+    fn end_round(mut self, count: usize, outcomes: impl Iterator<Item = Outcome> + Send + 'static) -> Round {
+        self.answered += count;
+        self.max_round_queries = 2 * count;
+        if self.answered + 1 < self.offsets.len() {
+            return Round { outcomes: Box::new(outcomes), rest: Some((count, self)) };
+        }
+        // The queries' own reservation also covers their small answers.
+        let memory = self.memory;
+        Round { outcomes: Box::new(outcomes.inspect(move |_| _ = memory.bytes())), rest: None }
     }
 }

@@ -192,14 +192,23 @@ impl Socket {
 
     /// Charges `outgoing`, and `other_bytes` in the caller's buffers, to the memory budget.
     pub(super) fn charge_buffers(&mut self, other_bytes: usize) {
+        // The buffers are already allocated, so charge them even if the budget has no room.
+        self.excess_memory.resize(self.excess_bytes(other_bytes));
+    }
+
+    /// Like `charge_buffers`, for memory that isn't allocated yet. Returns how many further bytes the
+    /// reservations cover, or `None` if the budget has no room.
+    pub(super) fn reserve_buffers(&mut self, other_bytes: usize) -> Option<usize> {
+        let excess_bytes = self.excess_bytes(other_bytes);
+        let spare = excess_bytes + 2 * self.max_batch_bytes() - self.outgoing.capacity() - other_bytes;
+        self.excess_memory.try_resize(excess_bytes).then_some(spare)
+    }
+
+    fn excess_bytes(&self, other_bytes: usize) -> usize {
         let used = self.outgoing.capacity() + other_bytes;
         // Other reservations already cover two buffers of `max_batch_bytes`: one for calls, one for replies.
         let reserved = 2 * self.max_batch_bytes();
-        let excess_bytes = used.saturating_sub(reserved).next_multiple_of(STEP_BYTES);
-        if excess_bytes != self.excess_memory.bytes() {
-            // The buffers are already allocated, so charge them even if the budget has no room.
-            self.excess_memory.resize(excess_bytes);
-        }
+        used.saturating_sub(reserved).next_multiple_of(STEP_BYTES)
     }
 
     /// Whether this connection holds memory for which other requests are waiting.
