@@ -282,4 +282,12 @@ impl<E> Feed<E> for NoProducer {
     fn publish(&mut self, _: usize, _: &mut dyn FnMut(Batch<'_, Slot<E>>)) -> bool {
         false
     }
+
+    fn free_slots(&self) -> usize {
+        0
+    }
+
+    fn change_free_slots(&mut self, _: usize, _: &[usize], _: fn(&mut Slot<E>)) -> bool {
+        false
+    }
 }
