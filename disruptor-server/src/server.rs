@@ -209,8 +209,8 @@ impl Server {
         self.stop(limit)
     }
 
-    /// Stops the server: it accepts no more connections, completes the requests in flight, ends all event
-    /// streams, and lets each stage finish its current event.
+    /// Stops the server: it accepts no more connections, hands over the pipelines that it leads, completes
+    /// the requests in flight, ends all event streams, and lets each stage finish its current event.
     ///
     /// # Errors
     /// Returns [`Error::Busy`] if that takes longer than `limit`. Every acknowledged event is on disk either
@@ -240,7 +240,7 @@ impl Drop for Server {
 }
 
 impl Running {
-    /// Waits for the requests in flight, hands the pipelines that this server leads over to other servers,
+    /// Hands the pipelines that this server leads over to other servers, waits for the requests in flight,
     /// and then closes the services and the pipelines. Returns `Error::Busy` if anything is still busy after
     /// `limit`.
     fn stop(self, limit: Duration) -> Result<(), Error> {
@@ -251,18 +251,19 @@ impl Running {
         let Self { opener, monitoring, runtime, app, connections, traces, .. } = self;
         // End the event streams, and make each connection close after its current request.
         app.stop();
+        // The handover comes before every wait: nobody can reach this server any more, so its pipelines take
+        // no events until they have another leader. `cluster.stop` and `pipelines.close` each return the
+        // names of whatever hasn't stopped in time.
+        let mut busy = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(limit));
         // Stop the monitoring threads, and save the metrics that they have recorded for the charts.
         drop(monitoring);
         app.observer.save_history();
+        let time_left = || deadline.saturating_duration_since(Instant::now());
         let have_requests_ended =
-            runtime.block_on(async { tokio::time::timeout(limit, connections).await.is_ok() });
+            runtime.block_on(async { tokio::time::timeout(time_left(), connections).await.is_ok() });
         // `opener` opens pipelines in the background. Stop it only now, because requests in flight may have
         // been waiting for all pipelines to open.
         drop(opener);
-        let time_left = || deadline.saturating_duration_since(Instant::now());
-        // Other servers take over the pipelines that this server leads. `cluster.stop` and `pipelines.close`
-        // each return the names of whatever hasn't stopped in time.
-        let mut busy = app.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.stop(time_left()));
         // Each local service writes a snapshot as it stops, so that its next start needs no replay. The
         // replicated services aren't affected, because `cluster.stop` has already detached them.
         for service in app.pipelines.kinds().services.all() {

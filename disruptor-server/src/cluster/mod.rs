@@ -214,7 +214,7 @@ impl Cluster {
         self.with_replication(name, Replication::status)
     }
 
-    fn leads(&self, name: &str) -> bool {
+    pub(crate) fn leads(&self, name: &str) -> bool {
         self.status(name).is_some_and(|status| status.role == Role::Leader)
     }
 

@@ -131,6 +131,7 @@ impl Cluster {
     fn start_replica(&self, name: &str, listing: &Listing, was_leader: bool) -> Result<(), Refusal> {
         // An earlier replication thread may still use the directory.
         self.halt(name)?;
+        self.ensure_running()?;
         // The new thread owns `alive`, so the weak reference tells when that thread has exited.
         let alive = Arc::new(());
         let thread = Arc::downgrade(&alive);

@@ -37,7 +37,12 @@ impl Cluster {
     /// Hands over all pipelines that this server leads, stops replicating the remaining pipelines, and leaves
     /// the gossip. Returns the names of the pipelines whose replication didn't stop within `limit`.
     pub(crate) fn stop(&self, limit: Duration) -> Vec<String> {
+        lock(&self.state).is_stopping = true;
+        // A record learns from the open stream that it has events. It is saved only after the handover,
+        // because saving takes the change lock, which a client's request can hold for seconds.
+        self.replica_names().iter().for_each(|name| drop(self.replica_record(name)));
         let late = self.end_replications(limit, Replication::stop);
+        self.save_changed_records();
         self.membership.leave();
         late
     }
@@ -65,6 +70,7 @@ impl Cluster {
     /// Gives up this server's votes on the pipelines, and then its vote on the cluster's list of pipelines.
     /// Returns the names of whatever it may still have a vote on.
     fn give_up_votes(&self, limit: Duration) -> Vec<String> {
+        self.save_changed_records();
         // A replica that doesn't run loses its vote once this server has left the list.
         let mut still_voting = self.end_replications(limit, Replication::leave);
         let has_left_list = self.raft.leave(limit);
@@ -96,12 +102,10 @@ impl Cluster {
         lock(&self.state).problem = Some(format!("{LEFT}; {LEFT_HELP}"));
     }
 
-    /// Marks this server as stopping, and calls `end` on all running replications in parallel. `end` is
-    /// `Replication::stop` or `Replication::leave`, and returns whether it has finished within `limit`.
-    /// Returns the names of the pipelines for which it hasn't.
+    /// Calls `end` on all running replications in parallel. `end` is `Replication::stop` or
+    /// `Replication::leave`, and returns whether it has finished within `limit`. Returns the names of the
+    /// pipelines for which it hasn't. The caller has set `is_stopping`, so that none starts again.
     fn end_replications(&self, limit: Duration, end: fn(Replication, Duration) -> bool) -> Vec<String> {
-        lock(&self.state).is_stopping = true;
-        self.save_changed_records();
         let mut late = Vec::new();
         let mut threads = Vec::new();
         for (name, replica) in lock(&self.replicas).iter_mut() {

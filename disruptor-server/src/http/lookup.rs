@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use disruptor_api::{Code, Problem};
-use disruptor_cluster::replication::Role;
 use disruptor_engine::PublishError;
 
 use super::access::Access;
@@ -86,8 +85,9 @@ pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -
 /// A standby forwards most such requests before they reach a handler, but the leader may have just changed.
 pub(super) fn find_as_leader(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
     let hosted = find(app, name)?;
-    match app.cluster.as_ref().and_then(|cluster| cluster.status(name)) {
-        Some(status) if status.role != Role::Leader => Err(PublishError::Standby.into()),
+    // A replica that is stopping has no status any more, while its pipeline is still open.
+    match &app.cluster {
+        Some(cluster) if cluster.has_replica(name) && !cluster.leads(name) => Err(PublishError::Standby.into()),
         _ => Ok(hosted),
     }
 }

@@ -2,6 +2,7 @@
 
 mod damage;
 mod rig;
+mod stop;
 
 use std::collections::VecDeque;
 use std::fs;

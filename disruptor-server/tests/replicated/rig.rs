@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use disruptor_server::pipeline::{Event, Verdict};
@@ -176,6 +177,12 @@ impl Trio {
         self.servers[node].take().expect("it runs").stop(Duration::from_secs(30)).expect("stopped");
         // Use a new port, because the server's threads release the old port only after a short delay.
         self.gossip[node] = free_port();
+    }
+
+    /// Stops a server on another thread, without a time limit.
+    pub(super) fn begin_to_stop(&mut self, node: usize) -> JoinHandle<()> {
+        let server = self.servers[node].take().expect("it runs");
+        std::thread::spawn(|| server.stop(Duration::MAX).expect("stopped"))
     }
 
     pub(super) fn set_error(&self, node: usize, error: i64) {
