@@ -27,6 +27,7 @@ from testkit import NETWORK_ERRORS, Process, require, until  # noqa: E402
 PACKAGING = ROOT / "disruptor-cli/packaging"
 NETWORK = "10.88.0"
 CREDENTIAL = "only for this test"
+STOP_SECONDS = 35
 EVENTS = "/api/v1/disruptor/orders/events"
 CONFIG = f"""
 pipelines = [{{ name = "orders" }}]
@@ -162,8 +163,22 @@ class Kubernetes:
         until("all pods have all events", lambda: all(read(name) == [*published] for name in self.names))
 
 
+def check_restricted(cluster: Kubernetes) -> None:
+    """Check the rules that the Pod Security Standards add for a restricted namespace, and those of a quota."""
+    pod = cluster.spec["template"]["spec"]
+    context = {**pod["securityContext"], **cluster.container["securityContext"]}
+    require(context["runAsNonRoot"] and context["allowPrivilegeEscalation"] is False, "it may become root")
+    require(context["capabilities"] == {"drop": ["ALL"]}, "it keeps capabilities")
+    require(context["seccompProfile"]["type"] == "RuntimeDefault", "it has no seccomp profile")
+    require(all("secret" in it for it in pod["volumes"]), "a volume may be of a forbidden type")
+    require("memory" in cluster.container["resources"]["limits"], "its budget would follow the machine")
+    pause = cluster.container["lifecycle"]["preStop"]["sleep"]["seconds"]
+    require(pod["terminationGracePeriodSeconds"] > pause + STOP_SECONDS, "it would be killed while it stops")
+
+
 def check(cluster: Kubernetes) -> None:
     """Found the cluster, update it, and restart all of it."""
+    check_restricted(cluster)
     first, *others = cluster.names
     published: list[str] = []
     cluster.start(first)

@@ -1,8 +1,10 @@
 // The TypeScript client, in what cases.toml leaves out. test_programs.py starts the server.
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
+import { connect as dial, createServer as createRelay } from "node:net";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Connection } from "disruptor-pipeline";
@@ -291,6 +293,32 @@ test("another server is tried first, even after a redirect", async (context) => 
   await board.call(tell());
   assert.equal(new URL(network.sockets[attempts]?.url ?? "").port, `${port}`);
   await board.close();
+});
+
+test("a program ends after it has closed its connection to a silent server", async (context) => {
+  let isSilent = false;
+  const relay = createRelay({ allowHalfOpen: true }, (near) => {
+    const far = dial(Number(new URL(SERVER).port), "127.0.0.1");
+    near.on("data", (bytes) => isSilent || far.write(bytes)).on("error", () => {});
+    far.on("data", (bytes) => isSilent || near.write(bytes)).on("error", () => {});
+    context.after(() => [near, far].forEach((socket) => socket.destroy()));
+  });
+  await once(relay.listen(0, "127.0.0.1"), "listening");
+  context.after(() => relay.close());
+  const script = `
+    const { Connection } = await import("${import.meta.resolve("disruptor-pipeline")}");
+    const url = "http://127.0.0.1:${/** @type {any} */ (relay.address()).port}";
+    const board = new Connection(url, "switchboard", { token: process.env.TOKEN });
+    await board.call(${JSON.stringify(tell())});
+    console.log("called");
+    for await (const _ of process.stdin);
+    await board.close();`;
+  const program = spawn(process.execPath, ["--input-type=module", "-e", script], { timeout: 120_000 });
+  const exit = once(program, "exit");
+  await Promise.race([once(program.stdout, "data"), exit]);
+  isSilent = true;
+  program.stdin.end();
+  assert.deepEqual(await exit, [0, null]);
 });
 
 test("a page imports the module as it is", async (context) => {

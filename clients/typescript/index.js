@@ -589,6 +589,15 @@ class Session {
  *   }} AnySocket
  */
 
+/** @typedef {{ bytesRead: number, alpnProtocol?: unknown, destroy(): void, unref(): void }} Tcp */
+
+/**
+ * Node.js's built-in WebSocket has no `terminate`, and shows its TCP socket only on this channel.
+ * @type {{ subscribe(listener: Function): void, unsubscribe(listener: Function): void } | undefined}
+ */
+const SENT_HEADERS = /** @type {any} */ (globalThis).process?.getBuiltinModule?.("node:diagnostics_channel")
+  ?.channel("undici:client:sendHeaders");
+
 /** One attempt to connect, and its socket. */
 class Attempt {
   /** @type {"token" | "upgrade" | "open" | "over"} */ step = "token";
@@ -597,7 +606,7 @@ class Attempt {
   /** @type {AnySocket | undefined} */ #socket;
   #aborter = new AbortController();
   #token = "";
-  /** @type {{ bytesRead: number } | undefined} Only the package `ws` shows it. */ #tcp;
+  /** @type {Tcp | undefined} A browser doesn't show it. */ #tcp;
   #bytesRead = 0;
 
   /** @param {URL} url */
@@ -615,6 +624,9 @@ class Attempt {
     if (socket) Object.assign(socket, { onopen: null, onmessage: null, onclose: null, onerror() {} });
     // A closing handshake with a silent server would keep Node.js running.
     (socket?.terminate ?? socket?.close)?.call(socket);
+    // With HTTP/2, other requests share the socket.
+    if (this.#tcp?.alpnProtocol === "h2") this.#tcp.unref();
+    else this.#tcp?.destroy();
     this.#resolve(ended);
   }
 
@@ -662,7 +674,8 @@ class Attempt {
     const url = new URL(this.url), isTicket = TICKET.test(this.#token);
     if (isTicket) url.searchParams.set("ticket", this.#token);
     const headers = this.#token && !isTicket ? { Authorization: `Bearer ${this.#token}` } : undefined;
-    const socket = this.#create(options, url, headers);
+    const isBuiltIn = SENT_HEADERS && options.WebSocket === globalThis.WebSocket;
+    const socket = this.#create(options, url, isBuiltIn ? { ...headers, ...this.#findTcp() } : headers);
     this.#socket = socket;
     socket.binaryType = "arraybuffer";
     // Some implementations report a failed upgrade only as an error, and others also as a close.
@@ -688,6 +701,17 @@ class Attempt {
         this.fail(error);
       }
     };
+  }
+
+  /** Returns a header, and takes the TCP socket of the request that has this header. */
+  #findTcp() {
+    const mark = crypto.randomUUID();
+    const listener = (/** @type {{ headers: string, socket: Tcp }} */ { headers, socket }) => {
+      if (headers.includes(mark)) this.#tcp = socket;
+    };
+    SENT_HEADERS?.subscribe(listener);
+    this.#aborter.signal.addEventListener("abort", () => SENT_HEADERS?.unsubscribe(listener));
+    return { "Disruptor-Attempt": mark };
   }
 
   /** @param {Options<any>["token"]} given */

@@ -49,10 +49,11 @@ spec:
     metadata:
       labels: { app: disruptor }
     spec:
-      # A server stops within 35 s.
-      terminationGracePeriodSeconds: 40
+      # The pause of `preStop`, and the 35 s within which a server stops.
+      terminationGracePeriodSeconds: 45
       securityContext:
         runAsNonRoot: true
+        seccompProfile: { type: RuntimeDefault }
         fsGroup: 10001
         # Otherwise each start would let the group read the definitions, which contain secrets.
         fsGroupChangePolicy: OnRootMismatch
@@ -81,7 +82,18 @@ spec:
                 fieldRef: { fieldPath: metadata.name }
           ports:
             - { name: http, containerPort: 8080 }
-          # A server waits up to 60 s for its own name before it responds.
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities: { drop: [ALL] }
+          # The server derives its memory budget from the limit. A limit on the CPU would pause a leader.
+          resources:
+            requests: { cpu: "1", memory: 2Gi }
+            limits: { memory: 2Gi }
+          # The Service goes on sending connections for a moment after the pod's deletion has begun.
+          lifecycle:
+            preStop:
+              sleep: { seconds: 5 }
+          # The probes work with `server.tls`, too. A server waits up to 60 s for its own name before it responds.
           startupProbe:
             httpGet: { path: /health/live, port: http }
             periodSeconds: 2
@@ -90,7 +102,7 @@ spec:
             httpGet: { path: /health/live, port: http }
             timeoutSeconds: 5
           readinessProbe:
-            httpGet: { path: /health, port: http }
+            httpGet: { path: /health/ready, port: http }
             periodSeconds: 2
           volumeMounts:
             - { name: config, mountPath: /etc/disruptor, readOnly: true }

@@ -27,6 +27,7 @@ use std::process::ExitCode;
 use commands::Arguments;
 
 fn main() -> ExitCode {
+    disruptor_server::act_as_init();
     match commands::run(Arguments::read()) {
         Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe, as in `disruptor event read orders | head`.

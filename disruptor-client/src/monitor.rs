@@ -18,6 +18,11 @@ impl Client {
         self.http.fetch(&Call::new("GET /health/live", &[])).map(drop)
     }
 
+    /// Checks that the server can serve, even if some of its pipelines can't. This needs no token.
+    pub fn ready(&self) -> Result<(), Error> {
+        self.http.fetch(&Call::new("GET /health/ready", &[])).map(drop)
+    }
+
     /// Returns the metrics of the server and all pipelines, in the text format of Prometheus.
     pub fn metrics(&self) -> Result<String, Error> {
         self.http.fetch(&Call::new("GET /metrics", &[]))

@@ -5,6 +5,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use rustix::io::Errno;
+
 /// The error numbers for too many open files, in the process and on the machine. All Unix systems share them.
 const EMFILE: i32 = 24;
 const ENFILE: i32 = 23;
@@ -17,6 +19,12 @@ const ENOMEM: i32 = 12;
 
 /// The error number for a full disk.
 const ENOSPC: i32 = 28;
+
+/// The error number of a renaming across file systems. Overlayfs returns it for a directory of a lower layer.
+const EXDEV: i32 = 18;
+
+/// What `flock` returns on NFS without a lock service, on Lustre without the option `flock`, and elsewhere.
+const NO_LOCKS: [Errno; 3] = [Errno::NOLCK, Errno::NOSYS, Errno::OPNOTSUPP];
 
 /// The space on a stream's disk.
 #[derive(Clone, Copy, Debug)]
@@ -147,6 +155,14 @@ pub fn advice_for(message: &str) -> Option<String> {
         Some(format!("the process is out of memory or of memory mappings: add memory, or {mappings}"))
     } else if has(ENOSPC) {
         Some("the disk is full: free some space, or let consumers catch up so that retention can".to_owned())
+    } else if has(EXDEV) {
+        Some(
+            "an overlay file system can't move a directory of a lower layer, such as a container's image: copy \
+             the data directory to a volume"
+                .to_owned(),
+        )
+    } else if message.contains("cannot lock") && NO_LOCKS.iter().any(|errno| has(errno.raw_os_error())) {
+        Some("this file system has no locks: mount it with support for `flock`, or use another one".to_owned())
     } else {
         None
     }
@@ -167,14 +183,25 @@ pub fn explain(error: &dyn Display) -> String {
 /// machine's.
 fn thread_limit() -> Option<usize> {
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    // With cgroup v2, the process's line is `0::PATH`.
-    let own_cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::")).unwrap_or("/");
-    let cgroup_limits = std::path::Path::new(own_cgroup)
-        .ancestors()
-        .map(|cgroup| read_number(&format!("/sys/fs/cgroup{}/pids.max", cgroup.display())));
     let user_limit = soft_limit("Max processes");
     let machine_limit = read_number("/proc/sys/kernel/threads-max");
-    cgroup_limits.chain([user_limit, machine_limit]).flatten().min()
+    let cgroup_limit = cgroup_thread_limit(Path::new("/sys/fs/cgroup"), &cgroups);
+    [cgroup_limit, user_limit, machine_limit].into_iter().flatten().min()
+}
+
+/// `cgroups` has a line `ID:CONTROLLERS:PATH` for each hierarchy (`cgroups(7)`). Version 2 names no
+/// controllers and is mounted at `root`, and version 1 has a mount for each controller.
+fn cgroup_thread_limit(root: &Path, cgroups: &str) -> Option<usize> {
+    let limit_of_line = |line: &str| {
+        let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
+        if !controllers.split(',').any(|controller| matches!(controller, "" | "pids")) {
+            return None;
+        }
+        // In a container, the path may be the host's, while the files are directly in the mount.
+        let cgroups = Path::new(path.trim_start_matches('/')).ancestors();
+        cgroups.filter_map(|cgroup| read_number(root.join(controllers).join(cgroup).join("pids.max"))).min()
+    };
+    cgroups.lines().filter_map(limit_of_line).min()
 }
 
 /// Reads a soft limit from `/proc/self/limits`, where it is the first column after the name.
@@ -183,7 +210,7 @@ fn soft_limit(name: &str) -> Option<usize> {
     limits.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
 }
 
-fn read_number(path: &str) -> Option<usize> {
+fn read_number(path: impl AsRef<Path>) -> Option<usize> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
@@ -191,6 +218,28 @@ fn read_number(path: &str) -> Option<usize> {
 mod tests {
     use super::*;
     use crate::Error;
+
+    #[test]
+    fn both_versions_of_cgroups_limit_the_threads() {
+        let root = tempfile::tempdir().expect("a directory");
+        for (cgroup, limit) in [("a", "70"), ("a/b", "max"), ("pids", "50"), ("pids/a", "40")] {
+            fs::create_dir_all(root.path().join(cgroup)).expect("created");
+            fs::write(root.path().join(cgroup).join("pids.max"), limit).expect("written");
+        }
+        let limit = |cgroups| cgroup_thread_limit(root.path(), cgroups);
+        assert_eq!(limit("0::/a/b\n"), Some(70));
+        assert_eq!(limit("7:memory:/a\n3:pids:/a/b\n0::/\n"), Some(40));
+        assert_eq!(limit("3:pids:/docker/1234\n"), Some(50));
+        assert_eq!(limit("7:memory:/a\n"), None);
+    }
+
+    #[test]
+    fn a_file_system_without_locks_and_an_overlay_are_named() {
+        let failed = |action, errno: Errno| explain(&Error::io(action, "a".as_ref())(errno.into()));
+        assert!(failed("lock", Errno::NOLCK).contains("has no locks"));
+        assert!(!failed("sync", Errno::NOSYS).contains("has no locks"));
+        assert!(failed("move", Errno::XDEV).contains("overlay"));
+    }
 
     #[test]
     fn errors_of_limits_get_their_advice_once_and_other_errors_get_none() {

@@ -25,6 +25,7 @@ mod config;
 mod content;
 mod error;
 mod http;
+mod init;
 mod inlet;
 mod inputs;
 mod letters;
@@ -56,6 +57,8 @@ pub use config::{ConfigSetting, config_schema, config_settings};
 pub use disruptor_api as api;
 pub use error::Error;
 pub use http::openapi;
+#[doc(hidden)]
+pub use init::act_as_init;
 pub use local::{Local, try_file};
 pub use server::Server;
 pub use services::{QueryInput, Served, WithCaller};

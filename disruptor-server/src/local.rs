@@ -130,6 +130,7 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
     drop(context);
+    crate::init::leave_signals_to_caller();
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
         runtime.block_on(next_signal(&mut interrupt, &mut terminate));
         // Relaxed: the flag guards no other data.

@@ -22,7 +22,7 @@ use crate::pipelines::Opener;
 use crate::signals::{HangUps, Request, Signals};
 use crate::traces::Traces;
 use crate::util::log;
-use crate::{Error, memory, tls};
+use crate::{Error, init, memory, tls};
 use configuration::read_config;
 use start::{create_pipelines, log_failures, with_default_consistency};
 
@@ -85,6 +85,7 @@ impl Builder {
     /// Starts the server, and runs it until SIGINT or SIGTERM. Calls `started` once no step of the start can
     /// fail any more.
     pub(crate) fn run_with(self, started: impl FnOnce(&Server) + Send) -> Result<(), Error> {
+        init::act_as_init();
         // Catch SIGHUP before the start, which can take seconds. The signal would otherwise end the process.
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
         let server = self.start()?;
@@ -189,6 +190,7 @@ impl Server {
     /// Returns [`Error::Start`] if signal handlers can't be installed, and [`Error::Busy`] as
     /// [`stop`](Self::stop) does.
     pub fn run(self) -> Result<(), Error> {
+        init::act_as_init();
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
         outside_runtime(|| self.run_until_signal(hang_ups, |_| ()))
     }

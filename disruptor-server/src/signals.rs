@@ -10,6 +10,7 @@ use tokio::runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::oneshot;
 
+use crate::init;
 use crate::util::log;
 
 /// How long a server may take to close its files, after it has stopped waiting for requests and stages.
@@ -54,6 +55,7 @@ impl Signals {
     pub(crate) fn listen(limit: Duration, hang_ups: HangUps) -> io::Result<Self> {
         let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
         let listener = Listener::new(&runtime, hang_ups)?;
+        init::leave_signals_to_caller();
         let (sender, requests) = mpsc::channel();
         // Nothing is ever sent: dropping `Signals` drops `_alive`, which ends the thread.
         let (_alive, dropped) = oneshot::channel();

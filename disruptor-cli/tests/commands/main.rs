@@ -4,12 +4,15 @@
 mod common;
 #[path = "../common/counter.rs"]
 mod counter;
+#[path = "../../../disruptor-journal/tests/common/small_disk.rs"]
+mod small_disk;
 
 mod accounting;
 mod api;
 mod backup;
 mod badbatch;
 mod check;
+mod container;
 mod edits;
 mod groups;
 mod ids;

@@ -31,6 +31,15 @@ fn readiness_is_sent_to_a_socket_with_a_path_and_to_an_abstract_one() {
 }
 
 #[test]
+fn the_unit_waits_for_the_network_and_never_gives_up() {
+    let unit = include_str!("../../packaging/disruptor.service");
+    let wanted = ["Wants=network-online.target", "After=network-online.target", "StartLimitIntervalSec=0"];
+    let (section, service) = unit.split_once("[Service]").expect("it has both");
+    assert!(wanted.iter().all(|setting| section.lines().any(|line| line == *setting)), "{section}");
+    assert!(service.contains("\nRestartSec="), "without a limit, restarts need a pause");
+}
+
+#[test]
 fn a_stop_lets_a_program_finish_its_event() {
     // With this mode, systemd sends SIGTERM to the server alone.
     assert!(include_str!("../../packaging/disruptor.service").contains("\nKillMode=mixed\n"));

@@ -257,6 +257,7 @@ fn pipelines_are_managed_and_dead_letters_sent_again() {
 
     assert_eq!(sums.stop().expect("stopped").state, PipelineState::Stopped);
     client.ping().expect("an answer");
+    client.ready().expect("an answer");
     assert!(!sums.health().expect("an answer").healthy && client.health().expect("an answer").healthy);
     assert_eq!(sums.start().expect("started").state, PipelineState::Running);
     assert!(sums.picture().expect("a picture").starts_with("<svg"));

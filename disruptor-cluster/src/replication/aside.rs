@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use disruptor_engine::replica::{Source, fence_off};
-use disruptor_engine::{ConsumeError, Stream};
+use disruptor_engine::{ConsumeError, Stream, system};
 
 use super::REPLICATE;
 
@@ -30,7 +30,10 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     }
     // Stop the stream's consumers from writing. They write by path, and so could recreate the directory.
     fence_off(directory);
-    fs::rename(directory, &aside)?;
+    fs::rename(directory, &aside).map_err(|error| match error.kind() {
+        ErrorKind::CrossesDevices => io::Error::new(error.kind(), system::explain(&error)),
+        _ => error,
+    })?;
     // Make the rename durable.
     File::open(parent)?.sync_all()?;
     Ok(aside)

@@ -33,8 +33,14 @@ pub(super) fn remove_directory(directory: &Path) -> Result<(), Error> {
     let renamed = directory.with_file_name(".removed");
     // An earlier removal may have been interrupted.
     let _ = fs::remove_dir_all(&renamed);
-    files::rename(directory, &renamed).map_err(Error::io("remove", directory))?;
-    fs::remove_dir_all(&renamed).map_err(Error::io("remove", &renamed))
+    match files::rename(directory, &renamed) {
+        Ok(()) => fs::remove_dir_all(&renamed).map_err(Error::io("remove", &renamed)),
+        // Overlayfs can't rename a directory of a lower layer. After a crash, the removal must be repeated.
+        Err(error) if error.kind() == std::io::ErrorKind::CrossesDevices => fs::remove_dir_all(directory)
+            .and_then(|()| files::sync_parent(directory))
+            .map_err(Error::io("remove", directory)),
+        Err(error) => Err(Error::io("remove", directory)(error)),
+    }
 }
 
 /// Whether a name has at most this length, and is valid for a directory on every OS.

@@ -71,10 +71,10 @@ pub(super) fn check<B>(
     access: &mut Access,
 ) -> Result<Vec<HeaderValue>, ApiError> {
     let settings = app.settings();
-    // Exempt the liveness probe from the rate limit. Busy clients may share the prober's address, and a
-    // rejected probe would get the server restarted.
+    // Exempt probes from the rate limit. Busy clients may share the prober's address, and a rejected probe
+    // would get the server restarted, or taken out of service.
     if let Some(client) = client
-        && !is_liveness_probe(request)
+        && Probe::of(request).is_none()
     {
         let admitted_requests = admit(&settings, client, now, 1);
         if admitted_requests == 0 {
@@ -105,9 +105,20 @@ pub(super) fn check<B>(
     unused::check(request)
 }
 
-pub(super) fn is_liveness_probe<B>(request: &Request<B>) -> bool {
-    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    is_read && request.uri().path() == "/health/live"
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probe {
+    Live,
+    Ready,
+}
+
+impl Probe {
+    pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
+        match (request.method(), request.uri().path()) {
+            (&Method::GET | &Method::HEAD, "/health/live") => Some(Self::Live),
+            (&Method::GET | &Method::HEAD, "/health/ready") => Some(Self::Ready),
+            _ => None,
+        }
+    }
 }
 
 fn too_many_requests(policy: &Policy, client: &Client) -> ApiError {

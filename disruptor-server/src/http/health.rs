@@ -22,7 +22,7 @@ use crate::observe::{CLUSTER, HttpMetrics};
 
 /// Check the health of the server and all its pipelines
 ///
-/// Needs no token. The status code tells a load balancer whether this server takes events; the field `status`
+/// Needs no token. The status code says whether all pipelines take events on this server; the field `status`
 /// has the level of the worst alert. A replicated pipeline may be without a leader for three seconds.
 #[utoipa::path(
     get,
@@ -70,7 +70,7 @@ fn redact_outage(name: String, may_see: impl Fn(&str) -> bool) -> (String, Strin
 /// Check that the server is alive
 ///
 /// Needs no token. It succeeds even if no pipeline works, because a restart brings back neither a majority nor
-/// disk space. Use it as a liveness probe, and `/health` as a readiness probe.
+/// disk space. Use it as a liveness probe, and `/health/ready` as a readiness probe.
 #[utoipa::path(
     get,
     path = "/health/live",
@@ -82,6 +82,29 @@ fn redact_outage(name: String, may_see: impl Fn(&str) -> bool) -> (String, Strin
 )]
 pub(super) async fn live() -> StatusCode {
     StatusCode::NO_CONTENT
+}
+
+/// Check that the server can serve
+///
+/// Needs no token. Use it for a load balancer, and as a readiness probe. It fails while the server catches up
+/// after its start, reaches no majority of its cluster, or has a disk that doesn't respond. A failed pipeline
+/// or a full disk doesn't make it fail.
+#[utoipa::path(
+    get,
+    path = "/health/ready",
+    tag = "server",
+    responses(
+        (status = 204, description = "Clients can be sent to the server"),
+        OtherResponses,
+    ),
+)]
+pub(super) async fn ready(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
+    check_ready(&app).map(|()| StatusCode::NO_CONTENT)
+}
+
+pub(super) fn check_ready(app: &Shared) -> Result<(), ApiError> {
+    let reason = app.observer.why_not_ready(app.started.elapsed());
+    reason.map_or(Ok(()), |reason| Err(ApiError::later(reason).help("ask another server, and see the alerts")))
 }
 
 fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response {

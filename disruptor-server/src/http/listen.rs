@@ -2,7 +2,7 @@
 
 mod cors;
 mod linger;
-mod liveness;
+mod probes;
 mod with_hyper;
 
 use std::future::poll_fn;
@@ -22,11 +22,14 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tokio::time::timeout_at;
+use tokio_rustls::TlsAcceptor;
 
 use super::connection::{CONNECTION_BYTES, Connection};
+use super::guard::Probe;
 use super::problem::ApiError;
 use super::socket::Socket;
-use super::{Shared, body, quick};
+use super::{Shared, body, health, quick};
 use crate::tls::Acceptor;
 use with_hyper::serve_with_hyper;
 
@@ -35,6 +38,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a refused connection stays open.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a refusal waits for the request, which may be a liveness probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// How many rejected connections may stay open when accepted connections have used up their share of file
 /// descriptors.
@@ -114,7 +120,7 @@ fn serve_or_refuse(
         Err(failure) if has_spare_socket => {
             refusals.spawn(refuse_and_wait(Arc::clone(app), stream, refusal_response(&failure)));
         }
-        Err(failure) => refuse_and_close(stream, &refusal_response(&failure)),
+        Err(failure) => respond_and_close(stream, &refusal_response(&failure)),
     }
 }
 
@@ -174,7 +180,8 @@ fn refusal_response(failure: &ApiError) -> String {
 /// its clients would then fill the next server.
 async fn refuse_and_wait(app: Shared, mut stream: TcpStream, refusal: String) {
     let respond = async {
-        let response = liveness::response(&app, &mut stream).await.unwrap_or(refusal);
+        let probe = probes::read(&app, &mut stream, PROBE_TIMEOUT).await;
+        let response = if probe == Some(Probe::Live) { probes::success() } else { refusal };
         stream.write_all(response.as_bytes()).await?;
         stream.shutdown().await?;
         // Discard the request. Closing a socket with an unread request resets the connection, and the client
@@ -186,7 +193,7 @@ async fn refuse_and_wait(app: Shared, mut stream: TcpStream, refusal: String) {
 }
 
 /// Sends `response`, and closes the connection at once.
-fn refuse_and_close(stream: TcpStream, response: &str) {
+fn respond_and_close(stream: TcpStream, response: &str) {
     let Ok(mut stream) = stream.into_std() else { return };
     // The write can't block, and the response fits into the new socket's empty send buffer.
     let _ = std::io::Write::write_all(&mut stream, response.as_bytes());
@@ -204,21 +211,37 @@ async fn connect(stream: TcpStream, peer: SocketAddr, acceptor: Acceptor, app: S
     let keepalive =
         TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(20));
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
-    // Clones of a `Socket` share one TCP stream. `serve_connection` takes one clone for the requests, wrapped
-    // in TLS if needed, and one for direct access to the TCP stream.
-    let socket = Socket::new(stream);
     match acceptor {
-        Acceptor::Plain => serve_connection(socket.clone(), socket, peer, app, router).await,
-        Acceptor::Tls(tls) => {
-            let secure = async {
-                let accept = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(socket.clone()));
-                if let Ok(Ok(stream)) = accept.await {
-                    serve_connection(Box::new(stream), socket, peer, app, router).await;
-                }
-            };
-            // Box this future, so that the task of a plain connection stays small.
-            Box::pin(secure).await;
+        Acceptor::Plain => {
+            // Clones of a `Socket` share one TCP stream. `serve_connection` takes one clone for the requests,
+            // wrapped in TLS if needed, and one for direct access to the TCP stream.
+            let socket = Socket::new(stream);
+            serve_connection(socket.clone(), socket, peer, app, router).await;
         }
+        // Box this future, so that the task of a plain connection stays small.
+        Acceptor::Tls(tls) => Box::pin(connect_securely(stream, peer, tls, app, router)).await,
+    }
+}
+
+/// Serves a connection with TLS. Without TLS, only probes get a response: a kubelet or a load balancer sends
+/// them so by default, and they reveal nothing.
+async fn connect_securely(mut stream: TcpStream, peer: SocketAddr, tls: TlsAcceptor, app: Shared, router: Router) {
+    let deadline = tokio::time::Instant::now() + HANDSHAKE_TIMEOUT;
+    let mut first = [0];
+    let Ok(Ok(1)) = timeout_at(deadline, stream.peek(&mut first)).await else { return };
+    // A request begins with its method, and a handshake with the byte 22 (RFC 8446, section 5.1).
+    if first[0].is_ascii_uppercase() {
+        let checked = match probes::read(&app, &mut stream, HANDSHAKE_TIMEOUT).await {
+            Some(Probe::Live) => Ok(()),
+            Some(Probe::Ready) => health::check_ready(&app),
+            None => return,
+        };
+        let response = checked.map_or_else(|failure| refusal_response(&failure), |()| probes::success());
+        return respond_and_close(stream, &response);
+    }
+    let socket = Socket::new(stream);
+    if let Ok(Ok(stream)) = timeout_at(deadline, tls.accept(socket.clone())).await {
+        serve_connection(Box::new(stream), socket, peer, app, router).await;
     }
 }
 

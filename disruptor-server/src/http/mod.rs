@@ -207,6 +207,7 @@ routes! {
     get "/api/v1/overview" => watch::overview [Read, Filtered, Any],
     get "/health" => health::health [Read, Public, Any],
     get "/health/live" => health::live [Read, Public, Any],
+    get "/health/ready" => health::ready [Read, Public, Any],
     get "/metrics" => health::metrics [Read, Filtered, Any],
     get "/api/v1/version" => health::version [Read, Filtered, Any],
 }

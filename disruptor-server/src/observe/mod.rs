@@ -8,6 +8,7 @@
 //! | `source` | the trait for what is observed, and served pipelines as sources |
 //! | `embedded` | agents and `disruptor!` pipelines of the embedding program as sources |
 //! | `outages` | which served pipelines take no events |
+//! | `readiness` | whether clients should be sent to this server |
 //! | `alerts` | what is wrong; the engine's `health` decides about stages |
 //! | `history`, `disk`, `metrics` | the last day, disk use, and the text for Prometheus |
 //! | `scrub` | reads the pipelines' files in the background, to find damage |
@@ -19,12 +20,14 @@ mod embedded;
 mod history;
 mod metrics;
 mod outages;
+mod readiness;
 mod scrub;
 mod source;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Instant, SystemTime};
 
@@ -64,6 +67,7 @@ pub(crate) struct Observer {
     /// Loaded on first use, because reading a large server's history file would delay startup.
     pub(crate) history: LazyLock<Mutex<History>, Box<dyn FnOnce() -> Mutex<History> + Send>>,
     detector: Detector,
+    has_been_ready: AtomicBool,
     pub(crate) scrubs: Scrubs,
     /// Held while sources are sampled and judged, so that the rules get their readings in order.
     alert_rules: Mutex<Alerts>,
@@ -104,6 +108,7 @@ impl Observer {
             // If the history file can't be read, start with an empty history.
             history: LazyLock::new(Box::new(move || Mutex::new(History::open(&path).unwrap_or_default()))),
             detector: Detector::default(),
+has_been_ready: AtomicBool::new(false),
             scrubs: Scrubs::default(),
             alert_rules: Mutex::default(),
             last_alerts: Mutex::default(),

@@ -44,12 +44,24 @@ fn rename_as_deleted(directory: &Path) -> Result<PathBuf, Problem> {
     fence_off(&directory.join(STREAM));
     // Add a random number, because an earlier deletion of the same name may have left its directory behind.
     let renamed = directory.with_extension(format!("{:016x}.{EXTENSION}", fastrand::u64(..)));
-    if let Err(error) =
-        witness::remove(directory).and_then(|()| ignore_not_found(fs::rename(directory, &renamed)))
-    {
+    let rename = || match fs::rename(directory, &renamed) {
+        Err(error) if error.kind() == io::ErrorKind::CrossesDevices => remove_in_place(directory),
+        renamed => ignore_not_found(renamed),
+    };
+    if let Err(error) = witness::remove(directory).and_then(|()| rename()) {
         return Err(problems::file_failed(&format!("cannot remove {}", directory.display()), &error));
     }
     Ok(renamed)
+}
+
+/// Removes a directory that overlayfs can't rename, because it comes from a lower layer. The definition goes
+/// first, so that a crash leaves a pipeline that is reported as lost, and not one that opens without some
+/// of its files.
+fn remove_in_place(directory: &Path) -> io::Result<()> {
+    let definition = directory.join(DEFINITION);
+    ignore_not_found(fs::remove_file(&definition))?;
+    files::sync_parent(&definition)?;
+    fs::remove_dir_all(directory)
 }
 
 /// Handles a failure to make the renaming durable. A disk error fails the deletion, and any other error is

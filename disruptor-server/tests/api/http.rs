@@ -385,6 +385,12 @@ fn a_server_with_a_certificate_speaks_https() {
     let mut answer = String::new();
     let _ = stream.read_to_string(&mut answer);
     assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
+
+    for probe in ["/health/live", "/health/ready"] {
+        assert_eq!(get(server.address(), probe).status, 204, "{probe} needs no TLS");
+    }
+    let plain = testkit::http::connect(server.address()).expect("connected");
+    assert!(testkit::http::call_on(&plain, "GET /health", &[], b"").is_err(), "all else does");
 }
 
 #[test]

@@ -146,7 +146,7 @@ fn every_route_needs_a_token_with_the_role_for_what_it_does() {
             assert_eq!(shared.scoped(&request, "").status == 403, is_denied, "{role}: {route}");
             assert_eq!(
                 call(shared.server.address(), &request, &[], b"").status == 401,
-                !["GET /health", "GET /health/live"].contains(&&*route)
+                !["GET /health", "GET /health/live", "GET /health/ready"].contains(&&*route)
             );
         }
         if role == Role::Write {

@@ -305,12 +305,30 @@ impl Replica {
                 rival.member.name
             );
         }
+        let problem = self.endpoint.with_causes("too few replicas respond".to_owned());
         let missing = self.name_missing_voters(members, others);
+        if self.has_running_majority(members, others) {
+            return format!(
+                "{problem}, although a majority of the servers is connected; check the alerts and the free disk \
+                 space of this server and {missing}"
+            );
+        }
         format!(
-            "{}; check that {missing} run, can be reached, and have their data and free disk space. If a majority \
-             is lost for good, run `disruptor cluster recover`",
-            self.endpoint.with_causes("too few replicas respond".to_owned())
+            "{problem}; check that {missing} run, can be reached, and have their data. If a majority is lost for \
+             good, run `disruptor cluster recover`"
         )
+    }
+
+    /// Whether a majority of the voters may still have their votes, and run on connected servers. Their
+    /// replicas may be closed, as on full disks. A recovery wouldn't help then, and could lose events.
+    fn has_running_majority(&self, members: &Members, others: &[Standing]) -> bool {
+        members.is_majority(|id| {
+            let Some(member) = members.all.get(&id) else { return false };
+            match others.iter().find(|other| other.member.disk == member.disk) {
+                Some(other) => other.replica == id && !other.is_in_doubt && other.history == self.history(),
+                None => id == self.id || self.endpoint.peers.connected_by_disk(member.disk).is_ok(),
+            }
+        })
     }
 
     /// Returns a leader among `others` whose history (Raft log) differs from this replica's. Returns `None`

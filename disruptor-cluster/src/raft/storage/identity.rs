@@ -11,14 +11,13 @@
 //! | the directory's birth time has changed | it is *in doubt*, and doesn't vote until that is settled |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::{files, lock};
-use rustix::fs::FlockOperation;
+use disruptor_engine::{files, lock, system};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -28,6 +27,7 @@ use crate::raft::formats::types::DiskId;
 use crate::raft::world::World;
 
 const FILE: &str = "identity";
+const LOCK_FILE: &str = "lock";
 
 /// How often the stamp advances. A rollback by less than this can go unnoticed by the peers.
 const STAMP_INTERVAL: Duration = Duration::from_secs(1);
@@ -194,15 +194,32 @@ pub(crate) struct Identity {
 
 /// Locks the directory for as long as the returned file is open. Waits up to `LOCK_TIMEOUT` for the lock.
 fn lock_directory(directory: &Path) -> io::Result<File> {
-    let file = File::open(directory)?;
-    let started = std::time::Instant::now();
-    while rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-        if started.elapsed() >= LOCK_TIMEOUT {
-            return Err(io::Error::other("another process uses it"));
+    let path = directory.join(LOCK_FILE);
+    // NFS locks only what is open for writing, which a directory can't be.
+    let locked = wait_for_lock(File::open(directory)?).or_else(|error| match error {
+        TryLockError::WouldBlock => Err(error),
+        TryLockError::Error(_) => {
+            wait_for_lock(File::options().append(true).create(true).open(&path).map_err(TryLockError::Error)?)
         }
-        std::thread::sleep(LOCK_POLL_INTERVAL);
+    });
+    locked.map_err(|error| match error {
+        TryLockError::WouldBlock => io::Error::other("another process uses it"),
+        TryLockError::Error(error) => {
+            io::Error::new(error.kind(), system::explain(&format!("cannot lock {}: {error}", path.display())))
+        }
+    })
+}
+
+fn wait_for_lock(file: File) -> Result<File, TryLockError> {
+    let started = std::time::Instant::now();
+    loop {
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) if started.elapsed() < LOCK_TIMEOUT => {
+                std::thread::sleep(LOCK_POLL_INTERVAL);
+            }
+            locked => return locked.map(|()| file),
+        }
     }
-    Ok(file)
 }
 
 impl Identity {

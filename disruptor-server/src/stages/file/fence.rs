@@ -11,7 +11,6 @@ use std::path::PathBuf;
 
 use super::ledger::Location;
 use crate::stages::lease::Lease;
-use crate::util::log;
 
 #[derive(Debug)]
 pub(super) struct Fence {
@@ -19,7 +18,6 @@ pub(super) struct Fence {
     /// The lock file. `None` if no other server can use the stage's ledger.
     path: Option<PathBuf>,
     lease: Lease,
-    has_warned: bool,
 }
 
 /// The locked file.
@@ -36,7 +34,7 @@ impl Fence {
     pub(super) fn new(location: Location, lease: Lease) -> Self {
         let may_be_shared = location.ledger != location.local_ledger;
         let path = may_be_shared.then(|| location.ledger.with_extension("lock"));
-        Self { location, path, lease, has_warned: false }
+        Self { location, path, lease }
     }
 
     /// Fails unless this server may change the stage's files. It may do so until the result is dropped.
@@ -66,16 +64,13 @@ impl Fence {
                     path.display()
                 )));
             }
-            // Some network file systems have no locks, and NFS grants none on a read-only descriptor. Only the
-            // lease protects the files then.
-            Err(TryLockError::Error(_)) if self.has_warned => {}
+            // Without the lock, a failover could duplicate lines. NFS grants none on a read-only descriptor.
             Err(TryLockError::Error(error)) => {
-                self.has_warned = true;
-                log(format_args!(
-                    "warning: cannot lock {}: {error}; if servers share that directory, a failover can \
-                     duplicate lines; use a file system with locks, and let all servers write to that file",
+                return Err(io::Error::other(format!(
+                    "cannot lock {}: {error}; in a cluster, the stage needs a file system with locks, and every \
+                     server must be allowed to write to that file",
                     path.display()
-                ));
+                )));
             }
         }
         let lock = Lock(file);

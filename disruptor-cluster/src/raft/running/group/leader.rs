@@ -193,9 +193,8 @@ impl Replica {
 
     /// Returns the problem text for a leader that has no majority.
     fn describe_minority(&self) -> String {
-        // With these empty arguments, the text says "the other servers" instead of naming the missing voters.
-        // It still includes the known failures to connect.
-        self.describe_unavailability(&Members::default(), &[])
+        // A leader makes no survey, so the text names all other voters.
+        self.describe_unavailability(&self.members(), &[])
     }
 
     /// Asks openraft to transfer the leadership to `to`, and returns whether another replica has been elected

@@ -1,4 +1,4 @@
-//! Recognises a liveness probe on a connection that the server has no room for.
+//! Recognises a probe on a connection that isn't served: the server has no room for it, or requires TLS.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -7,26 +7,26 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
 use crate::http::access::Access;
+use crate::http::guard::Probe;
 use crate::http::{Shared, guard};
-
-/// How long a refusal waits for the request, which may be a liveness probe.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// This is small, because no memory is reserved for a refused connection.
 const MAX_PROBE_BYTES: usize = 2_048;
 const MAX_PROBE_HEADERS: usize = 32;
 
-/// Returns the response to a liveness probe that passes the guard. Returns `None` for any other request.
-pub(super) async fn response(app: &Shared, stream: &mut TcpStream) -> Option<String> {
-    let request = tokio::time::timeout(PROBE_TIMEOUT, read_head(stream)).await.ok()??;
-    if !guard::is_liveness_probe(&request) {
-        return None;
-    }
+/// Returns the probe that arrives within `limit` and passes the guard. Returns `None` for any other request.
+pub(super) async fn read(app: &Shared, stream: &mut TcpStream, limit: Duration) -> Option<Probe> {
+    let request = tokio::time::timeout(limit, read_head(stream)).await.ok()??;
+    let probe = Probe::of(&request)?;
     // The guard needs the client only for the rate limit, from which a probe is exempt.
     let client = None;
     guard::check(app, client, &request, Instant::now(), &mut Access { grant: None }).ok()?;
+    Some(probe)
+}
+
+pub(super) fn success() -> String {
     let date = httpdate::fmt_http_date(SystemTime::now());
-    Some(format!("HTTP/1.1 204 No Content\r\nDate: {date}\r\nConnection: close\r\n\r\n"))
+    format!("HTTP/1.1 204 No Content\r\nDate: {date}\r\nConnection: close\r\n\r\n")
 }
 
 /// Returns `None` if the head is malformed, cut off, or too large for a probe.
