@@ -39,6 +39,7 @@ pub struct Options {
     pub(crate) fallocates: bool,
     pub(crate) released: Sequence,
     pub(crate) leave_free: u64,
+    pub(crate) uses_half_of_reserve: bool,
     pub(crate) position_interval: Duration,
     pub(crate) wait: WaitStrategy,
     pub(crate) idle: Option<IdlePolicy>,
@@ -70,6 +71,7 @@ impl Default for Options {
             fallocates: false,
             released: 0,
             leave_free: Self::LEAVE_FREE_BYTES,
+            uses_half_of_reserve: false,
             position_interval: Duration::from_secs(1),
             wait: WaitStrategy::default(),
             idle: None,
@@ -238,6 +240,13 @@ impl Options {
         // Publishers wait for the external log, and not for the journal's syncs, so `fallocate_in_bulk` suits
         // this stream.
         Self { has_write_ahead: true, ..self.standby().commit_after(consumer).fallocate_in_bulk() }
+    }
+
+    /// Lets the stream use half of the space that [`leave_free`](Self::leave_free) reserves. A service's
+    /// outputs need that: on a full disk, only a snapshot frees the log, and it waits for the last outputs.
+    #[doc(hidden)]
+    pub fn use_half_of_reserve(self) -> Self {
+        Self { uses_half_of_reserve: true, ..self }
     }
 
     /// Turns on the journal's [`fallocate_in_bulk`](disruptor_journal::Options::fallocate_in_bulk), for a

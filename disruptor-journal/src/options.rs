@@ -57,6 +57,7 @@ pub struct Options {
     pub(crate) piece: usize,
     pub(crate) starts_small: bool,
     pub(crate) leave_free: u64,
+    pub(crate) uses_half_of_reserve: bool,
     pub(crate) fills_disk_closely: bool,
     pub(crate) fallocates: bool,
     pub(crate) publishes_progress: bool,
@@ -78,6 +79,7 @@ impl Default for Options {
             piece: 1 << 20,
             starts_small: false,
             leave_free: 0,
+            uses_half_of_reserve: false,
             fills_disk_closely: false,
             fallocates: false,
             publishes_progress: true,
@@ -129,6 +131,14 @@ impl Options {
     #[must_use]
     pub fn leave_free(mut self, bytes: u64) -> Self {
         self.leave_free = bytes;
+        self
+    }
+
+    /// Lets the journal use half of the space that [`leave_free`](Self::leave_free) reserves.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn use_half_of_reserve(mut self, is_on: bool) -> Self {
+        self.uses_half_of_reserve = is_on;
         self
     }
 

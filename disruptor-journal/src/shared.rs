@@ -29,6 +29,8 @@ pub(crate) struct Shared {
     /// would remove the events, and the one below which it may.
     expirable: AtomicI64,
     released: AtomicI64,
+    /// See [`Tail::near_size_limit`](crate::Tail::near_size_limit).
+    near_size_limit: AtomicI64,
     /// The id of the newest segment that a follower has searched for an event, and an index of the frames
     /// that were scanned.
     scanned: Mutex<(u64, Index)>,
@@ -120,6 +122,16 @@ impl Shared {
     pub(crate) fn set_expirable(&self, sequence: Sequence) {
         // Relaxed: as in `expirable`.
         self.expirable.store(sequence, Ordering::Relaxed);
+    }
+
+    pub(crate) fn near_size_limit(&self) -> Sequence {
+        // Relaxed: the number guards no other data.
+        self.near_size_limit.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_near_size_limit(&self, sequence: Sequence) {
+        // Relaxed: as in `near_size_limit`.
+        self.near_size_limit.store(sequence, Ordering::Relaxed);
     }
 
     pub(crate) fn released(&self) -> Sequence {

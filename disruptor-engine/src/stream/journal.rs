@@ -28,9 +28,10 @@ pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
         .keep_at_most(options.keep_at_most)
         // A nested stream, which holds dead letters, may use the space that the enclosing stream leaves free.
         .leave_free(if options.is_nested { 0 } else { options.leave_free })
+        .use_half_of_reserve(options.uses_half_of_reserve)
         // A replica may later need the space that `leave_free` reserves. On a small disk, the usual
         // allocation step of 4 MiB is larger than that whole reserve. So a standby takes smaller steps.
-        .fill_disk_closely(options.is_standby)
+        .fill_disk_closely(options.is_standby || options.uses_half_of_reserve)
         .fallocate_in_bulk(options.fallocates)
         // Keep all events for now. The consumers' positions, which limit retention, are loaded only after the
         // journal is open.

@@ -45,6 +45,13 @@ impl Stream {
         self.core().options.retention_age()
     }
 
+    /// Returns the sequence below which a retention by size will soon want to remove the events, or 0.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn near_size_limit(&self) -> Sequence {
+        self.core().tail().near_size_limit()
+    }
+
     /// Returns the maximum size of an event with its envelope, as set by
     /// [`Options::max_event`](crate::Options::max_event).
     #[must_use]

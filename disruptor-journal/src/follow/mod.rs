@@ -304,6 +304,14 @@ impl Tail {
         self.shared.expirable()
     }
 
+    /// The sequence below which a retention by size would have removed the events when it last ran, if its
+    /// limit were a quarter lower and nothing held it back. Otherwise 0.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn near_size_limit(&self) -> Sequence {
+        self.shared.near_size_limit()
+    }
+
     /// With [`Options::defer_retention`](crate::Options::defer_retention), lets retention remove the events
     /// below this sequence, whatever their age or size. [`keep_from`](Self::keep_from) still applies.
     pub fn release_before(&self, sequence: Sequence) {

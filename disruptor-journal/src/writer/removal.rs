@@ -1,5 +1,7 @@
 //! Removes the segments and snapshots that retention doesn't keep. This needs no free space, and no writer.
 
+use std::time::SystemTime;
+
 use disruptor_runtime::Sequence;
 
 use super::segment::SegmentFactory;
@@ -30,6 +32,10 @@ pub(crate) struct Removal<'a> {
 impl Removal<'_> {
     /// Returns how many of these segments can be removed now, starting with the oldest.
     pub(crate) fn count(&self, full: &[SealedSegment], oldest_snapshot: Option<Sequence>) -> usize {
+        if let Retention::Size(most) = self.options.retention {
+            let near = Retention::Size(most / 4 * 3).surplus(full, self.current_bytes, None, SystemTime::UNIX_EPOCH);
+            self.shared.set_near_size_limit(full[..near].last().map_or(0, |segment| segment.end));
+        }
         let expirable = self.count_expirable(full, oldest_snapshot);
         if !self.options.defers_retention {
             return expirable;

@@ -168,6 +168,7 @@ pub(crate) struct SegmentFactory {
     retention: Retention,
     /// See [`Options::leave_free`].
     leave_free: u64,
+    uses_half_of_reserve: bool,
     /// How many bytes are zeroed at a time.
     pub(super) piece: u64,
     /// Every block is written and synced in advance, so that syncing frames doesn't have to write file
@@ -193,6 +194,7 @@ impl SegmentFactory {
             usual: options.retention.segment_bytes(0).min(options.segment_size),
             retention: options.retention,
             leave_free: options.leave_free,
+            uses_half_of_reserve: options.uses_half_of_reserve,
             // Direct writes and zero-filled segments only help when every batch is synced.
             filled: options.sync != SyncPolicy::None,
             direct: options.sync == SyncPolicy::Batch,
@@ -214,8 +216,8 @@ impl SegmentFactory {
 
     /// Whether the disk can take this many bytes, besides the space that should stay free.
     pub(crate) fn has_room(&self, bytes: u64) -> bool {
-        let is_enough =
-            |(free, size): (u64, u64)| free.saturating_sub(self.leave_free.min(size / 32)) >= bytes;
+        let reserve = |size: u64| self.leave_free.min(size / 32) >> u8::from(self.uses_half_of_reserve);
+        let is_enough = |(free, size): (u64, u64)| free.saturating_sub(reserve(size)) >= bytes;
         bytes == 0 || self.directory.space().is_none_or(is_enough)
     }
 

@@ -120,7 +120,7 @@ impl ServiceHost {
     /// Adjusts the options of the outputs stream, and chooses its first sequence in case it is new.
     pub(crate) fn outputs_options(&self, options: Options) -> Options {
         // The service replies without waiting for the outputs' syncs, so `fallocate_in_bulk` suits them.
-        let options = options.fallocate_in_bulk();
+        let options = options.fallocate_in_bulk().use_half_of_reserve();
         // In a cluster, the leader decides on retention, so that all servers keep the same outputs.
         let options = if self.replica.is_clustered() { options.share_retention() } else { options };
         match self.choose_first_output() {

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use disruptor_engine::{Consumer, HOLD_PREFIX, Position, Start, Stream};
+use disruptor_engine::{Consumer, Start, Stream};
 use disruptor_journal::Sequence;
 use disruptor_pipeline::__private::HostWork;
 use disruptor_pipeline::Monitor;
@@ -28,7 +28,7 @@ use disruptor_pipeline::Monitor;
 use super::checks::{check_answers_are_known, is_hashed};
 use super::effects;
 use super::feeder::{BatchMemory, Feeder, Replicate};
-use super::live::{Preconditions, Run};
+use super::live::{Holds, Preconditions, Run};
 use super::replayed_states::{Baseline, Replayer};
 use super::shared::{RunHandle, Shared, Streams};
 use super::snapshots::SnapshotWriter;
@@ -86,7 +86,10 @@ pub(super) fn start<D: Declaration>(
 
     // Read the stored data.
     let store = Store::open(log)?;
-    let outputs_hold = hold_outputs(outputs)?;
+    let outputs_hold = outputs::Hold::open(outputs)?;
+    // On a full disk, the recovery fails until the outputs have room.
+    outputs_hold.yield_to_size_limit();
+    let holds = Holds { log: store.hold(), outputs: outputs_hold.clone() };
     let (recovery, loaded) = Recovery::plan(shared, streams, decisions)?;
     let tail = recovery.read_outputs_to_compare()?;
     recovery.report(loaded.status);
@@ -118,14 +121,7 @@ pub(super) fn start<D: Declaration>(
     spawn_queries::<D>(&handle.ports);
 
     shared.update(|current| current.run = Some(Arc::clone(&handle)));
-    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, recovery.preconditions))
-}
-
-/// Opens a named position in the output stream, which keeps retention from removing the last output. A
-/// recovery needs the last output to find out where to continue writing.
-fn hold_outputs(outputs: &Stream) -> Result<Position, Failure> {
-    let first = outputs.first_sequence().map_err(outputs::unavailable)?;
-    outputs.position(&format!("{HOLD_PREFIX}service"), first).map_err(outputs::unavailable)
+    Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, holds, recovery.preconditions))
 }
 
 /// Returns the samples of the newest stored snapshot, if there is one. A sample is a recent input with the
@@ -479,7 +475,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         &self,
         handle: &Arc<RunHandle>,
         store: Store,
-        outputs_hold: Position,
+        outputs_hold: outputs::Hold,
         loaded_hash: Option<u64>,
     ) -> SnapshotWriter<D> {
         let mut replayer =

@@ -14,7 +14,7 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{Position, Receipt, Stream};
+use disruptor_engine::{Receipt, Stream};
 use disruptor_journal::Sequence;
 
 use super::replayed_states::{Baseline, ReplayError, Replayer, Target};
@@ -53,9 +53,7 @@ pub(super) struct SnapshotWriter<D: Declaration> {
     /// The samples of the previous snapshot.
     pub(super) samples: Vec<Sample>,
     pub(super) store: Store,
-    /// Makes retention keep at least one output in the output stream. Recovery reads that output to determine
-    /// where to resume.
-    pub(super) outputs_hold: Position,
+    pub(super) outputs_hold: outputs::Hold,
     pub(super) snapshot_hashes: Arc<Mutex<SnapshotHashes>>,
     pub(super) replayer: Replayer,
 }
@@ -374,10 +372,7 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// produce them again. `receipt` belongs to the last of these outputs.
     fn wait_for_outputs(&self, receipt: &Receipt) -> Result<(), Failure> {
         let last_output = receipt.wait_unless_broken().map_err(outputs::unavailable)?;
-        // Let retention remove the outputs before `last_output`.
-        self.outputs_hold.advance(last_output);
-        self.outputs_hold.store().map_err(outputs::unavailable)?;
-        Ok(())
+        self.outputs_hold.release_below(last_output)
     }
 
     /// Lets retention by age remove the last output too, if the next recovery can do without it.
@@ -392,8 +387,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
         let is_last_output_held = self.outputs_hold.get() < count;
         if is_last_output_held {
-            self.outputs_hold.advance(count);
-            self.outputs_hold.store().map_err(outputs::unavailable)?;
+            self.outputs_hold.release_below(count)?;
         }
         Ok(())
     }

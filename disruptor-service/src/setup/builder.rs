@@ -226,7 +226,7 @@ impl<D: Declaration> Builder<D> {
         let log = self.log.clone().keep_at_most(u64::MAX).open(directory.join("log"))?;
         // `fallocate_in_bulk` writes less to the disk, but slows syncs. That suits the outputs, because no
         // call waits for their syncs.
-        let options = self.outputs.clone().fallocate_in_bulk();
+        let options = self.outputs.clone().fallocate_in_bulk().use_half_of_reserve();
         // If the output stream is new, it begins at the first output that a replay of the log can produce.
         let outputs = options.first_sequence(first_output(&log)?).open(directory.join("outputs"))?;
         let service = self.detached();

@@ -1,6 +1,8 @@
 //! Stores the last two snapshots as notes of the log, and keeps retention from removing the entries that they
 //! need.
 
+use std::io::ErrorKind;
+
 use disruptor_engine::{Error, HOLD_PREFIX, Position, Stream};
 use disruptor_journal::Sequence;
 
@@ -156,25 +158,26 @@ impl Store {
             Some(previous) => (previous.note_index + 1) % NOTES.len(),
             None => 0,
         };
-        self.log.save_note(NOTES[note_index], bytes).map_err(Failure::storage)?;
-        self.newest = Some(Stored { note_index, next });
-        if let Some(previous) = previous {
-            // `previous` stays stored, so retention must keep the entries after it. Recognizing retried calls
-            // by their ids may need even earlier entries.
-            let kept_from = previous.next.min(self.first_kept_for_ids(next));
-            assert!(kept_from <= next, "retention keeps the entries that follow the new snapshot");
-            self.retention_hold.advance(kept_from);
+        let saved = self.log.save_note(NOTES[note_index], bytes);
+        if saved.is_ok() {
+            self.newest = Some(Stored { note_index, next });
+        }
+        // `previous` stays stored, so retention must keep the entries after it. On a full disk, the entries
+        // of the snapshot that was to be replaced make room for the next attempt.
+        let is_disk_full = matches!(&saved, Err(Error::Io { error, .. })
+            if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded));
+        if let Some(previous) = previous
+            && (saved.is_ok() || is_disk_full)
+        {
+            self.retention_hold.advance(previous.next.min(next));
             self.retention_hold.store().map_err(Failure::storage)?;
         }
-        Ok(())
+        saved.map_err(Failure::storage)
     }
 
-    /// Returns the first entry that retention must keep so that retried calls are recognized by their ids.
-    /// `next` is the end of the new snapshot.
-    fn first_kept_for_ids(&self, next: Sequence) -> Sequence {
-        // The log forgets an id with its entry. A limit by size yields to the last `id_window` entries, but
-        // not to `id_time`, which could fill the disk. A limit by age always wins, because it erases data.
-        if self.log.retention_age().is_some() { next } else { next - self.log.id_window() }
+    /// Returns the position from which the stored snapshots need the log.
+    pub(crate) fn hold(&self) -> Position {
+        self.retention_hold.clone()
     }
 
     /// Finds the newest usable snapshot. Returns `None` if there is none, or if reading the snapshots fails.

@@ -9,17 +9,19 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
 use disruptor_engine::fields::{Fields, put_bytes};
-use disruptor_engine::{Event, Message, Publisher, Receipt, Start, Stream};
+use disruptor_engine::{Event, HOLD_PREFIX, Message, Position, Publisher, Receipt, Start, Stream};
 use disruptor_journal::Sequence;
 
 use super::cause::Cause;
 use super::hashes;
 use crate::base::failure::Failure;
 use crate::base::session::Session;
+use crate::base::sync::lock;
 
 const CAUSATION_PREFIX: &str = "input:";
 
@@ -147,7 +149,7 @@ impl Written {
         wait_until_committed(stream)?;
         let first_sequence = stream.first_sequence().map_err(unavailable)?;
         match last_output_since(stream, first_sequence)? {
-            Some(last) => Ok(Self::UpTo(last)),
+            Some((_, last)) => Ok(Self::UpTo(last)),
             // The stream holds no output now. Sequences start at 0, so `first_sequence` is the number of
             // outputs that it no longer holds.
             None => Ok(Self::Count(first_sequence.unsigned_abs())),
@@ -159,6 +161,44 @@ impl Written {
         match self {
             Self::UpTo(last) => produced.last <= last,
             Self::Count(count) => produced.count <= count,
+        }
+    }
+}
+
+/// The position that keeps retention from removing the last output, from which a recovery continues.
+#[derive(Clone)]
+pub(crate) struct Hold {
+    stream: Stream,
+    position: Position,
+    /// The supervisor and the snapshot thread both move the position.
+    moving: Arc<Mutex<()>>,
+}
+
+impl Hold {
+    pub(crate) fn open(stream: &Stream) -> Result<Self, Failure> {
+        let first = stream.first_sequence().map_err(unavailable)?;
+        let position = stream.position(&format!("{HOLD_PREFIX}service"), first).map_err(unavailable)?;
+        Ok(Self { stream: stream.clone(), position, moving: Arc::default() })
+    }
+
+    /// Lets retention remove the events below `sequence`.
+    pub(crate) fn release_below(&self, sequence: Sequence) -> Result<(), Failure> {
+        let _one_at_a_time = lock(&self.moving);
+        self.position.advance(sequence);
+        self.position.store().map_err(unavailable)
+    }
+
+    pub(crate) fn get(&self) -> Sequence {
+        self.position.get()
+    }
+
+    /// Moves on to the last stored output if a retention by size needs that. It needs no snapshot, because a
+    /// replay writes only the later outputs. After an error the hold stays, and a later call tries again.
+    pub(crate) fn yield_to_size_limit(&self) {
+        if self.get() < self.stream.near_size_limit()
+            && let Ok(Some((last, _))) = last_output_since(&self.stream, self.get() + 1)
+        {
+            drop(self.release_below(last));
         }
     }
 }
@@ -178,8 +218,8 @@ fn wait_until_committed(stream: &Stream) -> Result<(), Failure> {
     }
 }
 
-/// Returns the cause of the last committed output at or after `first`, a sequence of the output stream.
-fn last_output_since(stream: &Stream, first: Sequence) -> Result<Option<Cause>, Failure> {
+/// Returns the last committed output at or after `first`, as its sequence in the output stream and its cause.
+fn last_output_since(stream: &Stream, first: Sequence) -> Result<Option<(Sequence, Cause)>, Failure> {
     // The stream may end with other events, such as the control messages of agents. So search backwards, in
     // ever larger steps.
     let mut end = stream.committed();
@@ -195,15 +235,15 @@ fn last_output_since(stream: &Stream, first: Sequence) -> Result<Option<Cause>, 
     Ok(None)
 }
 
-/// Returns the cause of the last output among the stream's events with these sequences.
-fn last_output_in(stream: &Stream, sequences: Range<Sequence>) -> Result<Option<Cause>, Failure> {
+/// Returns the last output among the stream's events with these sequences.
+fn last_output_in(stream: &Stream, sequences: Range<Sequence>) -> Result<Option<(Sequence, Cause)>, Failure> {
     let mut events = stream.consumer(Start::At(sequences.start));
     let mut last = None;
     while let Some(event) = events.try_next().map_err(unavailable)?
         && event.sequence < sequences.end
     {
         if let Some(cause) = parse_causation(&event) {
-            last = Some(cause);
+            last = Some((event.sequence, cause));
         }
     }
     Ok(last)

@@ -18,6 +18,7 @@ mod recovery;
 mod refusals;
 mod replay;
 mod replication;
+mod retention;
 mod retries;
 mod sessions;
 mod simulation;

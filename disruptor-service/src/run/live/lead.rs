@@ -22,6 +22,9 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// How many snapshots are taken, at least, in the time for which retention keeps an event.
 const SNAPSHOTS_PER_RETENTION_AGE: u32 = 4;
 
+/// How long a retention by size waits before it asks for another snapshot, if the last one has failed.
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(2);
+
 impl<D: Declaration> Run<D> {
     /// Does the leader's periodic work. Returns how long to sleep.
     pub(super) fn lead(&mut self, backoff: &mut Backoff) -> Result<Duration, Failure> {
@@ -84,25 +87,42 @@ impl<D: Declaration> Run<D> {
         let last_request = self.last_snapshot_request;
         let has_new_work = calls_and_ticks > last_request.calls_and_ticks;
         let is_late = has_new_work && last_request.at.elapsed() >= self.shared.config.snapshot_interval;
-        is_late || calls_and_ticks >= self.snapshot_due_at_count() || self.is_snapshot_due_for_retention()
+        let is_due_for_retention = self.is_snapshot_due_for_age() || self.is_snapshot_due_for_size();
+        is_late || calls_and_ticks >= self.snapshot_due_at_count() || is_due_for_retention
     }
 
     /// Appends a request for a snapshot to the log. `calls_and_ticks` is the current count, from which the
     /// distance to the next snapshot is measured.
     fn log_snapshot_request(&mut self, calls_and_ticks: i64) {
-        // If the log refuses the entry, the next call of `request_snapshot` tries again.
-        let Ok(receipt) = self.shared.gate.append(Entry::Snapshot) else { return };
+        match self.shared.gate.append(Entry::Snapshot) {
+            Ok(receipt) => self.snapshot_request_in_flight = Some(receipt),
+            // The disk may be full, and stay so until a snapshot lets retention remove entries.
+            Err(_) if self.log.unavailable().is_some() => {
+                self.handle.ask_feeder(|requests| requests.unlogged_snapshot = true);
+            }
+            // The next call of `request_snapshot` tries again.
+            Err(_) => return,
+        }
         lock(&self.shared.commands).wants_snapshot = false;
-        self.snapshot_request_in_flight = Some(receipt);
         self.last_snapshot_request = Mark::now(calls_and_ticks);
         self.has_requested_snapshot = true;
+    }
+
+    /// Whether the older snapshot needs entries that a retention by size will soon want to remove. That ends
+    /// with the second snapshot after those entries.
+    fn is_snapshot_due_for_size(&self) -> bool {
+        let has_just_failed = || {
+            lock(&self.shared.current).status.snapshot_problem.is_some()
+                && self.last_snapshot_request.at.elapsed() < SNAPSHOT_RETRY_DELAY
+        };
+        self.holds.log.get() < self.log.near_size_limit() && !has_just_failed()
     }
 
     /// Whether retention by age needs a new snapshot, so that it can remove old data.
     ///
     /// The last two snapshots are stored. Both contain old replies, and the older one needs the log that
     /// follows it. So even an idle service must keep replacing its snapshots.
-    fn is_snapshot_due_for_retention(&self) -> bool {
+    fn is_snapshot_due_for_age(&self) -> bool {
         let Some(age) = self.retention_age else { return false };
         let interval = (age / SNAPSHOTS_PER_RETENTION_AGE).max(CHECKPOINT_INTERVAL);
         let has_interval_passed = self.last_snapshot_request.at.elapsed() >= interval;

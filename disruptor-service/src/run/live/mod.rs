@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_engine::supervise::Backoff;
-use disruptor_engine::{Receipt, Stream};
+use disruptor_engine::{Position, Receipt, Stream};
 use disruptor_journal::Sequence;
 
 use super::leader::{DeliveryWriter, Leading, OwnCalls, SessionWriter};
@@ -50,6 +50,13 @@ pub(super) struct Preconditions {
     pub(super) has_resharded: bool,
 }
 
+/// The positions by which the service holds retention back.
+pub(super) struct Holds {
+    /// The end of the older snapshot.
+    pub(super) log: Position,
+    pub(super) outputs: outputs::Hold,
+}
+
 pub(super) struct Run<D: Declaration> {
     preconditions: Preconditions,
     target: Target,
@@ -57,6 +64,7 @@ pub(super) struct Run<D: Declaration> {
     log: Stream,
     handle: Arc<RunHandle>,
     threads: Threads,
+    holds: Holds,
     /// The run that has the effects, if this one [doesn't](crate::ring::side_run).
     side_run: Option<Box<Self>>,
     /// How far this run had got when it last checked whether its side run has caught up.
@@ -118,6 +126,7 @@ impl<D: Declaration> Run<D> {
         log: Stream,
         handle: Arc<RunHandle>,
         threads: Threads,
+        holds: Holds,
         preconditions: Preconditions,
     ) -> Self {
         let outputs_age = lock(&shared.current).streams.as_ref().and_then(|it| it.outputs.retention_age());
@@ -131,6 +140,7 @@ impl<D: Declaration> Run<D> {
             log,
             handle,
             threads,
+            holds,
             side_run: None,
             processed_at_last_check: None,
             own_calls: OwnCalls::default(),
@@ -148,6 +158,7 @@ impl<D: Declaration> Run<D> {
     /// Does the work that is due: the leader's periodic work if the run is live, and otherwise the next step
     /// of catching up with the log. Returns how long the supervisor may sleep.
     pub(super) fn take_turn(&mut self, backoff: &mut Backoff) -> Duration {
+        self.holds.outputs.yield_to_size_limit();
         let turn = if self.handle.ports.is_live.get() {
             self.lead(backoff).map_err(RunError::from)
         } else {
