@@ -71,6 +71,8 @@ pub(crate) struct Exceptions {
     pinned: Option<Sequence>,
     /// When the number of exceptions reaches this threshold, the exceptions of removed events are pruned.
     pruning_threshold: usize,
+    /// Set from the erasure of reasons until the file has been rewritten.
+    has_erased_reasons_in_file: bool,
     /// The memory that `by_sequence` takes up.
     held_bytes: usize,
     reservation: Reservation,
@@ -108,6 +110,7 @@ impl Exceptions {
             trusted_below: None,
             pinned,
             pruning_threshold: MIN_PRUNING_THRESHOLD,
+            has_erased_reasons_in_file: false,
             held_bytes: 0,
             reservation: account.empty(Use::Outcomes),
         };
@@ -184,6 +187,23 @@ impl Exceptions {
         if count < count_before { self.rewrite() } else { Ok(()) }
     }
 
+    /// Whether the file may have the reason of an outcome below `first`.
+    pub(crate) fn has_reasons_below(&self, first: Sequence) -> bool {
+        let has_reason = |outcome: &Outcome| held_bytes(outcome) > ENTRY_BYTES;
+        self.has_erased_reasons_in_file || self.by_sequence.range(..first).any(|(_, it)| has_reason(it))
+    }
+
+    /// Empties the reasons of the outcomes below `first`. The outcomes stay, for publishers that ask late.
+    pub(crate) fn erase_reasons_below(&mut self, first: Sequence) -> Result<(), Error> {
+        for (_, outcome) in self.by_sequence.range_mut(..first) {
+            if let Outcome::Rejected(reason) | Outcome::Dead(reason) = outcome {
+                *reason = String::new();
+            }
+        }
+        self.has_erased_reasons_in_file = true;
+        self.rewrite()
+    }
+
     /// Forgets the exceptions of the event `first` and of all later events.
     pub(super) fn forget_from(&mut self, first: Sequence) -> Result<(), Error> {
         let forgotten = self.by_sequence.split_off(&first);
@@ -214,6 +234,7 @@ impl Exceptions {
         }
         replaced?;
         self.end = records.len() as u64;
+        self.has_erased_reasons_in_file = false;
         self.trusted_below = None;
         Ok(())
     }

@@ -409,7 +409,8 @@ impl StreamCore {
         // retention.
         let period = self.retention_period().unwrap_or_default();
         let min_wait = period.saturating_sub(idle.since.elapsed());
-        let until_due = idle.journal.retention_due().map(time_until);
+        let leftovers_due = self.leftovers_due(idle.journal.tail().retained_from());
+        let until_due = idle.journal.retention_due().into_iter().chain(leftovers_due).min().map(time_until);
         // With `shares_retention`, replicas remove events only when the leader proposes it. So the leader
         // must wake if more events have expired since its last proposal.
         let is_proposal_due = self.options.shares_retention

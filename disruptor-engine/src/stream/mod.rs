@@ -20,6 +20,7 @@ mod inlet;
 mod journal;
 mod kept_ids;
 mod latency;
+mod leftovers;
 mod lookup;
 pub(crate) mod notes;
 mod old_ids;
@@ -148,6 +149,7 @@ pub(crate) struct StreamCore {
     /// The stream's threads. An idle stream has none.
     threads: Mutex<Vec<JoinHandle<()>>>,
     idleness: idle::Idleness,
+    cut_files: leftovers::CutFiles,
     indexer: lookup::Indexer,
     in_flight: in_flight::InFlight,
     has_lingered: waits::HasLingered,

@@ -23,6 +23,7 @@ use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
 use super::idle::Idleness;
+use super::leftovers::CutFiles;
 use super::journal::{journal_options, open_journal, open_suspended};
 use super::state::State;
 use super::window::Window;
@@ -209,6 +210,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
         tail: Mutex::new(tail),
         threads: Mutex::default(),
         idleness: Idleness::default(),
+        cut_files: CutFiles::find(&directory, options.retention_age()),
         indexer: Default::default(),
         in_flight: Default::default(),
         has_lingered: Default::default(),

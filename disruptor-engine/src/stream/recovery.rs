@@ -255,6 +255,7 @@ impl StreamCore {
         // If the replicas share their retention, the leader proposes that they all remove the expired events.
         self.propose_retention(self.expirable_end(&journal.tail()), round_at_start);
         self.remove_expired_index_files();
+        self.erase_leftovers();
         Ok(journal)
     }
 

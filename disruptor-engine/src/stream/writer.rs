@@ -241,6 +241,7 @@ impl Writer {
         // With `Options::keep_ids`, the ids of removed events must outlive the events.
         self.core.save_removed_ids();
         self.core.remove_expired_index_files();
+        self.core.erase_leftovers();
         schedule.due_at = schedule.period.map(|period| Instant::now() + period);
     }
 

@@ -48,6 +48,34 @@ fn an_event_is_as_old_as_its_own_time_also_in_a_copy() {
 }
 
 #[test]
+fn an_idle_stream_erases_cut_files_and_reasons_once_they_have_expired() {
+    const HOUR: Duration = Duration::from_secs(3600);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let stream = Stream::open(scratch.path()).expect("opened");
+    let mut consumer = stream.named("audit", Start::First).expect("the name is free");
+    stream.publisher().publish("visit").expect("open").wait().expect("committed");
+    consumer.next().expect("it is kept");
+    consumer.reject("Anna is unknown").expect("stored");
+    assert!(consumer.next_within(Duration::from_millis(1)).expect("readable").is_none());
+    consumer.store().expect("stored");
+    drop(consumer);
+    stream.close();
+    let now = SystemTime::now();
+    let files = [("journal/1.segment.cut", now), ("consumers/audit/snapshot.cut", now), ("journal/2.cut", now + HOUR)];
+    let [segment, state, young] = files.map(|(name, time)| {
+        let path = scratch.path().join(name);
+        std::fs::File::create(&path).and_then(|file| file.set_modified(time)).expect("created");
+        path
+    });
+
+    let policy = disruptor_engine::IdlePolicy::new(Duration::from_millis(1)).expect("a thread");
+    let options = Options::new().keep(Retention::Age(Duration::from_millis(200))).idle(policy);
+    let _stream = options.open(scratch.path()).expect("opened");
+    until("the erasure", || !segment.exists() && !state.exists() && !testkit::has_text(scratch.path(), "Anna"));
+    assert!(young.exists());
+}
+
+#[test]
 fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs() {
     let scratch = tempfile::tempdir().expect("a directory");
     let options = || Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));

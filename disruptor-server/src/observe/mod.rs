@@ -12,6 +12,7 @@
 //! | `alerts` | what is wrong; the engine's `health` decides about stages |
 //! | `history`, `disk`, `metrics` | the last day, disk use, and the text for Prometheus |
 //! | `scrub` | reads the pipelines' files in the background, to find damage |
+//! | `unerased` | what has outlived a retention by age |
 //! | `watch` | the thread that keeps all of this current while nobody asks |
 
 mod alerts;
@@ -23,6 +24,7 @@ mod outages;
 mod readiness;
 mod scrub;
 mod source;
+mod unerased;
 mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,7 +213,19 @@ has_been_ready: AtomicBool::new(false),
         let space = disk::space(self.pipelines.directory());
         let limits = lock(&self.limits).clone();
         let letters = self.observe_letters();
-        let cluster = self.cluster.as_deref().map(observe_cluster).unwrap_or_default();
+        let mut cluster = self.cluster.as_deref().map(observe_cluster).unwrap_or_default();
+        let mut configuration = self.pipelines.configuration_problems();
+        for hosted in self.pipelines.list() {
+            let (name, stream) = (&hosted.pipeline.spec().name, hosted.pipeline.stream());
+            if self.cluster.is_some() {
+                let parts = unerased::parts_moved_aside(stream);
+                cluster.moved_aside.extend(parts.into_iter().map(|path| (name.clone(), path)));
+            }
+            // Open letters have an alert of their own.
+            if !letters.open.contains_key(name) {
+                configuration.extend(unerased::expired_letters(stream).map(|problem| (name.clone(), problem)));
+            }
+        }
         // This updates `self.scrubs` with the damage that streams and replicas have found, so it must come
         // before `scrubs.records()` below.
         self.collect_damage();
@@ -223,7 +237,7 @@ has_been_ready: AtomicBool::new(false),
             space,
             limits,
             shortages: self.memory.usage().shortages,
-            configuration: self.pipelines.configuration_problems(),
+            configuration,
             has_failed_reload: *lock(&self.has_failed_reload),
             standbys: cluster.standbys,
             warnings: cluster.warnings,

@@ -11,11 +11,11 @@ use super::rig::Trio;
 use crate::client::Json;
 use crate::{A, B, ORDERS, PUBLISH, Pair};
 
-fn scrub_often(config: &mut Value) {
+pub(super) fn scrub_often(config: &mut Value) {
     config["server"]["scrub"] = json!({"interval": "1s"});
 }
 
-fn flip_bit_in(segment: &Path, text: &str) {
+pub(super) fn flip_bit_in(segment: &Path, text: &str) {
     let mut bytes = fs::read(segment).expect("readable");
     let offset = bytes.windows(text.len()).position(|it| it == text.as_bytes()).expect("it has the text");
     bytes[offset] ^= 1;

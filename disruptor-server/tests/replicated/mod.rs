@@ -1,6 +1,7 @@
 //! A service on three servers.
 
 mod damage;
+mod erasure;
 mod rig;
 mod stop;
 

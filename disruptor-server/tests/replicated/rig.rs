@@ -152,7 +152,7 @@ impl Trio {
         let (error, effects) = (Arc::clone(&self.errors[node]), Arc::clone(&self.effects));
         let sum = Sum {
             parse: move |raw: &String, amount: &mut i64| {
-                *amount = raw.trim().parse::<i64>().expect("a number") + error.load(Ordering::Relaxed);
+                *amount = raw.trim().parse::<i64>().expect(raw) + error.load(Ordering::Relaxed);
             },
             add: Total(0),
             notify: move |total: &i64| effects.lock().expect("no panic").push((node, *total)),

@@ -16,6 +16,6 @@ pub struct Skip {
     pub kind: FailureKind,
     /// The stage that failed.
     pub stage: Option<String>,
-    /// The error or the panic message.
+    /// The error or the panic message. It is empty once a retention by age has removed the entry.
     pub reason: String,
 }

@@ -114,7 +114,7 @@ impl Watch {
         }
         // The run skips only the calls in `self.skips`. If a skip was added, the run must end before it
         // reaches that call, which might succeed in this build and so be applied.
-        let has_same_skips = decisions.skips == self.skips;
+        let has_same_skips = decisions.has_skips(&self.skips);
         // Decisions can also be taken back: a new leader undoes those that weren't replicated. `skips` then
         // shrinks, or `accepted_below` (the sequence below which divergences are accepted) goes down.
         let still_accepts_divergence = decisions.accepted_below >= self.accepted_below;

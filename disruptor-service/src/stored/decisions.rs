@@ -18,7 +18,7 @@ use crate::base::skip::Skip;
 pub(crate) const NOTE: &str = "decisions";
 const FORMAT: u32 = 1;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Eq, Serialize, Deserialize)]
 pub(crate) struct Decisions {
     format: u32,
     pub(crate) skips: Vec<Skip>,
@@ -36,6 +36,16 @@ pub(crate) struct Decisions {
     /// For each stage that was added before there were manifests, the first sequence that the stage handles.
     #[serde(default)]
     pub(crate) new_stages: BTreeMap<String, Sequence>,
+}
+
+/// Erasing a reason decides nothing, so reasons aren't compared.
+impl PartialEq for Decisions {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { format, skips, is_tentative, accepted_below, unifies_outputs, new_stages } = other;
+        self.has_skips(skips)
+            && (self.format, self.is_tentative, self.accepted_below) == (*format, *is_tentative, *accepted_below)
+            && (self.unifies_outputs, &self.new_stages) == (*unifies_outputs, new_stages)
+    }
 }
 
 /// Returns where the log ended when a divergence (a mismatch with the leader's hashes) was last accepted.
@@ -66,6 +76,14 @@ impl Decisions {
     pub(crate) fn save(&mut self, log: &Stream) -> Result<(), Failure> {
         self.format = FORMAT;
         log.save_note(NOTE, &serde_json::to_vec(self).map_err(Failure::storage)?).map_err(Failure::storage)
+    }
+
+    /// Whether exactly these skips are decided, for whatever reasons.
+    pub(crate) fn has_skips(&self, skips: &[Skip]) -> bool {
+        fn decided(skip: &Skip) -> (Sequence, FailureKind, Option<&str>) {
+            (skip.sequence, skip.kind, skip.stage.as_deref())
+        }
+        self.skips.iter().map(decided).eq(skips.iter().map(decided))
     }
 
     /// Returns the sequences of the skipped inputs, in ascending order.

@@ -12,8 +12,10 @@ use disruptor_engine::supervise::Backoff;
 use super::{Mark, POLL_INTERVAL, Run};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
+use crate::base::skip::Skip;
 use crate::base::sync::lock;
 use crate::run::leader::Leading;
+use crate::stored::decisions::Decisions;
 use crate::stored::entry::Entry;
 
 /// How often the leader writes its hashes to the log, and syncs the positions of the effects.
@@ -40,6 +42,8 @@ impl<D: Declaration> Run<D> {
         self.request_snapshot();
         if self.last_checkpoint.at.elapsed() >= CHECKPOINT_INTERVAL {
             self.make_checkpoint()?;
+            // After an error, as on a full disk, the next checkpoint tries again.
+            drop(self.erase_expired_reasons());
             // The service works, so a later failure should be retried after the shortest delay.
             backoff.reset();
         }
@@ -153,6 +157,25 @@ impl<D: Declaration> Run<D> {
         }
         self.last_checkpoint = Mark::now(calls_and_ticks);
         self.store_effect_positions()
+    }
+
+    /// Erases the reasons of the skips whose entries a retention by age has removed. A reason may quote its
+    /// input.
+    fn erase_expired_reasons(&self) -> Result<(), Failure> {
+        let has_reason = |skip: &&Skip| !skip.reason.is_empty();
+        let oldest = lock(&self.shared.current).status.skips.iter().filter(has_reason).map(|it| it.sequence).min();
+        let (Some(oldest), Some(_)) = (oldest, self.log.retention_age()) else { return Ok(()) };
+        let first = self.log.first_sequence().map_err(Failure::storage)?;
+        if oldest < first {
+            let erase = |skips: &mut [Skip]| {
+                skips.iter_mut().filter(|skip| skip.sequence < first).for_each(|skip| skip.reason.clear());
+            };
+            let mut decisions = Decisions::load(&self.log)?;
+            erase(&mut decisions.skips);
+            decisions.save(&self.log)?;
+            self.shared.update(|current| erase(&mut current.status.skips));
+        }
+        Ok(())
     }
 
     /// Stores the positions of all effects, if any of them has moved since the last time.
