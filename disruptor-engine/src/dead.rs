@@ -15,14 +15,11 @@ use crate::lock::lock;
 use crate::memory::Use;
 use crate::registry::Outcome;
 use crate::registry::outcome::{MAX_REASON_BYTES, cut_reason};
-use crate::stream::StreamCore;
 use crate::stream::batch::Batch;
+use crate::stream::{DEAD_LETTERS, StreamCore};
 use crate::{
     ConsumeError, Consumer, Error, Message, Options, PublishError, Publisher, Receipt, Stream, files,
 };
-
-/// The subdirectory of a stream that holds its dead letters.
-pub(crate) const DIRECTORY: &str = "dead";
 
 /// The maximum size of a dead letter, not counting its event.
 const MAX_HEAD_BYTES: usize = MAX_REASON_BYTES + 1_024;
@@ -123,7 +120,7 @@ impl DeadLetters {
         let options = stream_options(core);
         // If `core` has been closed, and another owner has opened its directory since, `guard` fails instead
         // of opening the dead letters.
-        let opened = core.consumers.fence.guard(|| options.open(core.directory.join(DIRECTORY)));
+        let opened = core.consumers.fence.guard(|| options.open(core.directory.join(DEAD_LETTERS)));
         let stream = opened.map_err(|error| core.record_if_damage(error))?;
         *cached = Some(stream.clone());
         Ok(Self { stream })
@@ -132,7 +129,7 @@ impl DeadLetters {
     /// Returns the dead letters of a stream, or `None` if it has never had one. In that case, this avoids
     /// opening a dead-letter stream, which would start threads.
     pub(crate) fn existing(core: &StreamCore) -> Result<Option<Self>, Error> {
-        if core.directory.join(DIRECTORY).is_dir() { Self::of(core).map(Some) } else { Ok(None) }
+        if core.directory.join(DEAD_LETTERS).is_dir() { Self::of(core).map(Some) } else { Ok(None) }
     }
 
     /// Adds a dead letter for each event that `consumer` has failed to handle, and waits until all are

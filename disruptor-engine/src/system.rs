@@ -162,7 +162,9 @@ pub fn advice_for(message: &str) -> Option<String> {
                 .to_owned(),
         )
     } else if message.contains("cannot lock") && NO_LOCKS.iter().any(|errno| has(errno.raw_os_error())) {
-        Some("this file system has no locks: mount it with support for `flock`, or use another one".to_owned())
+        Some(
+            "this file system has no locks: mount it with support for `flock`, or use another one".to_owned(),
+        )
     } else {
         None
     }

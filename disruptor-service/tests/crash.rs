@@ -45,7 +45,7 @@ fn start(directory: &Path, notify: impl Fn(Sequence) + Clone + Send + 'static) -
         Ok(())
     });
     builder
-        .log(options().keep(Retention::Size(1)).id_window(200))
+        .log(options().keep(Retention::Size(1 << 20)).id_window(200))
         .snapshot_every(10)
         .start(directory)
         .expect("started")

@@ -28,7 +28,8 @@ fn container() -> Option<Command> {
 
 fn children(process: &str) -> Vec<String> {
     let threads = fs::read_dir(format!("/proc/{process}/task")).expect("it runs").flatten();
-    let lists: String = threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
+    let lists: String =
+        threads.filter_map(|it| fs::read_to_string(it.path().join("children")).ok()).collect();
     lists.split_whitespace().map(str::to_owned).collect()
 }
 
@@ -51,7 +52,8 @@ fn process_1_obeys_sigterm_before_it_serves() {
         // The program waits for the end of this pipe.
         let config = scratch.path().join("config.json");
         assert!(Command::new("mkfifo").arg(&config).status().expect("mkfifo runs").success());
-        let mut container = Process::spawn(command.arg(PROGRAM).args(arguments).arg(&config).current_dir(&scratch));
+        let mut container =
+            Process::spawn(command.arg(PROGRAM).args(arguments).arg(&config).current_dir(&scratch));
         let _silent = fs::File::options().write(true).open(&config).expect("the program has opened it");
         assert_eq!(terminate(&mut container), Some(143), "{arguments:?}");
     }

@@ -11,8 +11,8 @@ use super::Part;
 use crate::memory::Account;
 use crate::registry::{Consumers, NOTE_PREFIX};
 use crate::stream::timer::Timers;
-use crate::stream::{append_event, time_of};
-use crate::{Error, dead, files, group};
+use crate::stream::{DEAD_LETTERS, append_event, time_of};
+use crate::{Error, files, group};
 
 /// Younger events needn't be divided.
 const MIN_AGE: Duration = Duration::from_secs(1);
@@ -180,7 +180,7 @@ impl Restore {
         let journal = match &mut self.dead_letters {
             Some(journal) => journal,
             no_journal => {
-                let directory = self.unfinished.0.join(dead::DIRECTORY);
+                let directory = self.unfinished.0.join(DEAD_LETTERS);
                 let first_letter = 0;
                 no_journal.insert(create_journal(&directory, first_letter, letters.first())?)
             }

@@ -9,9 +9,9 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_runtime::Sequence;
 
-use super::StreamCore;
+use super::{DEAD_LETTERS, StreamCore};
+use crate::files;
 use crate::lock::{lock, try_lock};
-use crate::{dead, files};
 
 /// The files `*.cut`, each with the time at which it expires. They appear only while the stream is closed.
 #[derive(Debug, Default)]
@@ -20,8 +20,9 @@ pub(super) struct CutFiles(Mutex<Vec<(PathBuf, SystemTime)>>);
 impl CutFiles {
     pub(super) fn find(stream: &Path, age: Option<Duration>) -> Self {
         let Some(age) = age else { return Self::default() };
-        let list = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path());
-        let journals = [stream.join("journal"), stream.join(dead::DIRECTORY).join("journal")];
+        let list =
+            |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten().map(|it| it.path());
+        let journals = [stream.join("journal"), stream.join(DEAD_LETTERS).join("journal")];
         let files = journals.into_iter().chain(list(stream.join("consumers"))).flat_map(list);
         let cut = files.filter(|path| path.extension().is_some_and(|extension| extension == "cut"));
         // No event in a file is younger than its last write, so this removes only what has expired.

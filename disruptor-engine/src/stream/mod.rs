@@ -71,6 +71,9 @@ use crate::lock::lock;
 use crate::registry::{ConsumerInfo, Consumers, Named};
 use crate::{Error, Options};
 
+/// The subdirectory of a stream that holds its dead letters.
+pub(crate) const DEAD_LETTERS: &str = "dead";
+
 /// The stack size of a stream's threads. The threads run no recursive code, and the default of 2 MiB would
 /// count against limits such as `ulimit -d`.
 const STACK_BYTES: usize = 512 << 10;

@@ -23,8 +23,8 @@ use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
 use super::idle::Idleness;
-use super::leftovers::CutFiles;
 use super::journal::{journal_options, open_journal, open_suspended};
+use super::leftovers::CutFiles;
 use super::state::State;
 use super::window::Window;
 use super::write_ahead::Unwritten;

@@ -61,7 +61,11 @@ fn an_idle_stream_erases_cut_files_and_reasons_once_they_have_expired() {
     drop(consumer);
     stream.close();
     let now = SystemTime::now();
-    let files = [("journal/1.segment.cut", now), ("consumers/audit/snapshot.cut", now), ("journal/2.cut", now + HOUR)];
+    let files = [
+        ("journal/1.segment.cut", now),
+        ("consumers/audit/snapshot.cut", now),
+        ("journal/2.cut", now + HOUR),
+    ];
     let [segment, state, young] = files.map(|(name, time)| {
         let path = scratch.path().join(name);
         std::fs::File::create(&path).and_then(|file| file.set_modified(time)).expect("created");
@@ -71,7 +75,9 @@ fn an_idle_stream_erases_cut_files_and_reasons_once_they_have_expired() {
     let policy = disruptor_engine::IdlePolicy::new(Duration::from_millis(1)).expect("a thread");
     let options = Options::new().keep(Retention::Age(Duration::from_millis(200))).idle(policy);
     let _stream = options.open(scratch.path()).expect("opened");
-    until("the erasure", || !segment.exists() && !state.exists() && !testkit::has_text(scratch.path(), "Anna"));
+    until("the erasure", || {
+        !segment.exists() && !state.exists() && !testkit::has_text(scratch.path(), "Anna")
+    });
     assert!(young.exists());
 }
 

@@ -176,6 +176,10 @@ impl Suspended {
         let mut full = std::mem::take(&mut self.full);
         self.removal(factory.is_disk_full()).apply(&mut full, &factory, false);
         self.full = full;
+        // A segment from before the limit was lowered may be all that can make room: see `needs_room`.
+        if self.locked.options.retention.is_exceeded_by(self.current.size()) && factory.is_disk_full() {
+            self.locked.shared.set_near_size_limit(self.locked.start.next);
+        }
         self.locked.lock.take_if(|_| was_unlocked);
         self.locked.lock.iter_mut().for_each(WriterLock::release_directory);
         Ok(())

@@ -33,7 +33,8 @@ impl Removal<'_> {
     /// Returns how many of these segments can be removed now, starting with the oldest.
     pub(crate) fn count(&self, full: &[SealedSegment], oldest_snapshot: Option<Sequence>) -> usize {
         if let Retention::Size(most) = self.options.retention {
-            let near = Retention::Size(most / 4 * 3).surplus(full, self.current_bytes, None, SystemTime::UNIX_EPOCH);
+            let near =
+                Retention::Size(most / 4 * 3).surplus(full, self.current_bytes, None, SystemTime::UNIX_EPOCH);
             self.shared.set_near_size_limit(full[..near].last().map_or(0, |segment| segment.end));
         }
         let expirable = self.count_expirable(full, oldest_snapshot);

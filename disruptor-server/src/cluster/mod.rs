@@ -233,12 +233,8 @@ impl Cluster {
         self.with_replication(name, Replication::is_available) == Some(true)
     }
 
-    /// Whether this server is connected to a majority of the list's voters, itself included. This needs no
-    /// leader, because servers with full disks may be unable to elect one.
     pub(crate) fn reaches_majority(&self) -> bool {
-        let voters = self.raft.list_details().map(|list| list.voters).unwrap_or_default();
-        let reached = voters.iter().filter(|voter| *voter == self.node() || self.raft.is_connected(voter));
-        2 * reached.count() > voters.len()
+        self.raft.reaches_majority()
     }
 
     pub(crate) fn settings(&self) -> &ClusterSettings {

@@ -104,7 +104,8 @@ pub(super) async fn ready(State(app): State<Shared>) -> Result<StatusCode, ApiEr
 
 pub(super) fn check_ready(app: &Shared) -> Result<(), ApiError> {
     let reason = app.observer.why_not_ready(app.started.elapsed());
-    reason.map_or(Ok(()), |reason| Err(ApiError::later(reason).help("ask another server, and see the alerts")))
+    reason
+        .map_or(Ok(()), |reason| Err(ApiError::later(reason).help("ask another server, and see the alerts")))
 }
 
 fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response {

@@ -225,7 +225,13 @@ async fn connect(stream: TcpStream, peer: SocketAddr, acceptor: Acceptor, app: S
 
 /// Serves a connection with TLS. Without TLS, only probes get a response: a kubelet or a load balancer sends
 /// them so by default, and they reveal nothing.
-async fn connect_securely(mut stream: TcpStream, peer: SocketAddr, tls: TlsAcceptor, app: Shared, router: Router) {
+async fn connect_securely(
+    mut stream: TcpStream,
+    peer: SocketAddr,
+    tls: TlsAcceptor,
+    app: Shared,
+    router: Router,
+) {
     let deadline = tokio::time::Instant::now() + HANDSHAKE_TIMEOUT;
     let mut first = [0];
     let Ok(Ok(1)) = timeout_at(deadline, stream.peek(&mut first)).await else { return };

@@ -87,7 +87,9 @@ pub(super) fn find_as_leader(app: &App, name: &str) -> Result<Arc<Hosted>, ApiEr
     let hosted = find(app, name)?;
     // A replica that is stopping has no status any more, while its pipeline is still open.
     match &app.cluster {
-        Some(cluster) if cluster.has_replica(name) && !cluster.leads(name) => Err(PublishError::Standby.into()),
+        Some(cluster) if cluster.has_replica(name) && !cluster.leads(name) => {
+            Err(PublishError::Standby.into())
+        }
         _ => Ok(hosted),
     }
 }

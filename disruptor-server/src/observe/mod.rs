@@ -110,7 +110,7 @@ impl Observer {
             // If the history file can't be read, start with an empty history.
             history: LazyLock::new(Box::new(move || Mutex::new(History::open(&path).unwrap_or_default()))),
             detector: Detector::default(),
-has_been_ready: AtomicBool::new(false),
+            has_been_ready: AtomicBool::new(false),
             scrubs: Scrubs::default(),
             alert_rules: Mutex::default(),
             last_alerts: Mutex::default(),
@@ -223,7 +223,8 @@ has_been_ready: AtomicBool::new(false),
             }
             // Open letters have an alert of their own.
             if !letters.open.contains_key(name) {
-                configuration.extend(unerased::expired_letters(stream).map(|problem| (name.clone(), problem)));
+                configuration
+                    .extend(unerased::expired_letters(stream).map(|problem| (name.clone(), problem)));
             }
         }
         // This updates `self.scrubs` with the damage that streams and replicas have found, so it must come

@@ -34,7 +34,9 @@ impl Observer {
     /// server as soon as this one is ready, and then needs its votes and its services.
     fn is_starting(&self, outages: &Outages, uptime: Duration) -> bool {
         outages.0.iter().any(|(name, outage)| match (outage.cause, &self.cluster) {
-            (Cause::Replication, Some(cluster)) => uptime < LEADER_SEARCH_TIME || is_catching_up(cluster, name),
+            (Cause::Replication, Some(cluster)) => {
+                uptime < LEADER_SEARCH_TIME || is_catching_up(cluster, name)
+            }
             (Cause::Service, _) => self.pipelines.kinds().services.get(name).is_some_and(|service| {
                 let status = service.status();
                 status.recovery.is_some() && status.failure.is_none() && status.missing_stages.is_empty()
@@ -46,7 +48,9 @@ impl Observer {
 
 fn is_catching_up(cluster: &Cluster, name: &str) -> bool {
     let votes = cluster.details(name).is_some_and(|it| it.voters.iter().any(|voter| voter == cluster.node()));
-    cluster.status(name).is_some_and(|it| it.leader.is_some() && it.problem.is_none() && (it.lag > 0 || !votes))
+    cluster
+        .status(name)
+        .is_some_and(|it| it.leader.is_some() && it.problem.is_none() && (it.lag > 0 || !votes))
 }
 
 fn why_out_of_cluster(cluster: &Cluster) -> Option<&'static str> {

@@ -17,7 +17,8 @@ pub(super) fn parts_moved_aside(stream: &Stream) -> Vec<PathBuf> {
     }
     let directories = [stream.directory().to_owned(), stream.directory().join("consumers")];
     let entries = directories.into_iter().filter_map(|it| fs::read_dir(it).ok()).flatten().flatten();
-    let is_aside = |name: &str| name.rsplit_once(".aside-").is_some_and(|(_, time)| time.parse::<u64>().is_ok());
+    let is_aside =
+        |name: &str| name.rsplit_once(".aside-").is_some_and(|(_, time)| time.parse::<u64>().is_ok());
     entries.filter(|entry| is_aside(&entry.file_name().to_string_lossy())).map(|entry| entry.path()).collect()
 }
 

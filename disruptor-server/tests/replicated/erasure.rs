@@ -84,7 +84,9 @@ fn a_repaired_segment_is_erased_and_what_must_stay_is_reported() {
         }
         for (node, name) in [(A, "a"), (B, "b")] {
             await_erasure(&pair.scratch.path().join(name), |file| file.contains("/stream/dead/"));
-            pair.wait(node, "/api/v1/alerts", |it| it.to_string().contains("older than the pipeline's retention"));
+            pair.wait(node, "/api/v1/alerts", |it| {
+                it.to_string().contains("older than the pipeline's retention")
+            });
         }
         assert!(pair.get(B, "/api/v1/alerts").text().contains("check.aside-1"));
     });

@@ -28,7 +28,9 @@ fn a_leader_hands_over_while_its_clients_stall() {
             stall(format!("GET {OUTPUTS}/events?follow=true HTTP/1.1"), 200),
         ];
         let stopping = trio.begin_to_stop(0);
-        trio.wait(1, "/api/v1/cluster", |it| ["b", "c"].iter().any(|node| it["pipelines"][0]["leader"] == *node));
+        trio.wait(1, "/api/v1/cluster", |it| {
+            ["b", "c"].iter().any(|node| it["pipelines"][0]["leader"] == *node)
+        });
         assert_eq!(trio.add(1, 2)["reply"], 7);
 
         // The server has neither given up on the request, nor does it apply the call any more.

@@ -43,7 +43,8 @@ impl PartialEq for Decisions {
     fn eq(&self, other: &Self) -> bool {
         let Self { format, skips, is_tentative, accepted_below, unifies_outputs, new_stages } = other;
         self.has_skips(skips)
-            && (self.format, self.is_tentative, self.accepted_below) == (*format, *is_tentative, *accepted_below)
+            && (self.format, self.is_tentative, self.accepted_below)
+                == (*format, *is_tentative, *accepted_below)
             && (self.unifies_outputs, &self.new_stages) == (*unifies_outputs, new_stages)
     }
 }

@@ -45,7 +45,9 @@ fn the_log_and_the_outputs_each_keep_their_size() {
     let bank = start(&scratch.path().join("outputs"), Retention::All, LIMIT);
     until("it serves", || bank.call(&Command::Nothing).is_ok());
     assert!((0..10).all(|_| call_often(&bank, &Command::Emit(2_000))));
-    until("the outputs shrink", || bank.outputs().is_some_and(|it| it.committed() == 1_000) && kept(bank.outputs()) < 200);
+    until("the outputs shrink", || {
+        bank.outputs().is_some_and(|it| it.committed() == 1_000) && kept(bank.outputs()) < 200
+    });
     crash(bank);
     let bank = start(&scratch.path().join("outputs"), Retention::All, LIMIT);
     until("it serves", || bank.call(&Command::Emit(1)).is_ok());

@@ -302,6 +302,19 @@ impl Cluster {
         self.node().endpoint.peers.connected_by_name(node).is_some()
     }
 
+    /// Whether this node is connected to a majority of the list's voters, itself included. This needs no
+    /// leader, because nodes with full disks may be unable to elect one.
+    pub fn reaches_majority(&self) -> bool {
+        let voters = self.list_details().map(|list| list.voters).unwrap_or_default();
+        if voters.is_empty() {
+            // The list hasn't opened since the start, or this node hasn't joined yet.
+            let connected = self.connected_nodes().len();
+            return connected > 0 && 2 * (connected + 1) > self.node().endpoint.settings.expected_nodes();
+        }
+        let reached = voters.iter().filter(|voter| *voter == self.name() || self.is_connected(voter));
+        2 * reached.count() > voters.len()
+    }
+
     /// Returns the names of the nodes to which this one has a connection.
     pub fn connected_nodes(&self) -> Vec<String> {
         self.node().endpoint.peers.all().iter().map(|peer| peer.member.name.clone()).collect()

@@ -7,10 +7,12 @@
 
 use std::time::Duration;
 
+use disruptor_engine::PublishError;
 use disruptor_engine::supervise::Backoff;
 
 use super::{Mark, POLL_INTERVAL, Run};
 use crate::base::declaration::Declaration;
+use crate::base::error::CallError;
 use crate::base::failure::Failure;
 use crate::base::skip::Skip;
 use crate::base::sync::lock;
@@ -100,8 +102,8 @@ impl<D: Declaration> Run<D> {
     fn log_snapshot_request(&mut self, calls_and_ticks: i64) {
         match self.shared.gate.append(Entry::Snapshot) {
             Ok(receipt) => self.snapshot_request_in_flight = Some(receipt),
-            // The disk may be full, and stay so until a snapshot lets retention remove entries.
-            Err(_) if self.log.unavailable().is_some() => {
+            // The disks may be full, and stay so until a snapshot lets retention remove entries.
+            Err(CallError::Publish(PublishError::Unavailable { .. })) => {
                 self.handle.ask_feeder(|requests| requests.unlogged_snapshot = true);
             }
             // The next call of `request_snapshot` tries again.
@@ -163,7 +165,8 @@ impl<D: Declaration> Run<D> {
     /// input.
     fn erase_expired_reasons(&self) -> Result<(), Failure> {
         let has_reason = |skip: &&Skip| !skip.reason.is_empty();
-        let oldest = lock(&self.shared.current).status.skips.iter().filter(has_reason).map(|it| it.sequence).min();
+        let oldest =
+            lock(&self.shared.current).status.skips.iter().filter(has_reason).map(|it| it.sequence).min();
         let (Some(oldest), Some(_)) = (oldest, self.log.retention_age()) else { return Ok(()) };
         let first = self.log.first_sequence().map_err(Failure::storage)?;
         if oldest < first {
