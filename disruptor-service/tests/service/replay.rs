@@ -60,8 +60,9 @@ fn a_log_that_retention_has_shortened_is_replayed_from_its_oldest_snapshot() {
         running.call_batch(&vec![Add(1, 1); 250]).expect("replies");
         running.snapshot().expect("written");
     }
-    running.call(&Add(1, 1)).expect("a reply");
     drop(running);
+    // Without a retention, no further snapshot follows this call but the last one.
+    bank().start(&scratch).expect("recovered").call(&Add(1, 1)).expect("a reply");
     let verified = bank().replay(&scratch).verify().expect("replayed");
     assert!(verified.first > 0 && verified.calls > 0 && verified.difference.is_none(), "{verified}");
     assert!(bank().replay(&scratch).state_at(0).expect_err("it was removed").reason.contains("choose from"));
