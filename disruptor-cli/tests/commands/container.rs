@@ -120,3 +120,39 @@ fn a_server_is_ready_with_a_failed_pipeline_but_not_without_a_majority() {
     start_again(&mut b);
     until("both are ready", || is_ready(&a) && is_ready(&b));
 }
+
+#[test]
+#[ignore = "waits until a leader gives up"]
+fn full_disks_on_a_majority_leave_the_servers_ready_and_call_for_no_recovery() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let names = ["a", "b", "c"];
+    let [Some(roomy), Some(second), Some(third)] =
+        names.map(|it| SmallDisk::mount(&scratch.path().join(it), 64 << 20))
+    else {
+        return;
+    };
+    let peers = names.map(|name| format!("{name}=127.0.0.1:{}", testkit::free_port())).join(",");
+    let mut servers = [("a", &roomy), ("b", &second), ("c", &third)].map(|(name, disk)| {
+        let (process, url) = serve(&disk.0, "127.0.0.1:0", &["--node", name, "--peers", &peers]);
+        (process, url.parse().expect("an address"))
+    });
+    let addresses = servers.each_ref().map(|(_, address)| *address);
+    until("all are healthy", || addresses.iter().all(|address| get(*address, "/health").status == 200));
+    let event = "1".repeat(300_000);
+    let publish = || {
+        let request = "POST /api/v1/disruptor/orders/events";
+        let response =
+            testkit::http::call(addresses[0], request, &["Content-Type: text/plain"], event.as_bytes());
+        String::from_utf8_lossy(&response.body).into_owned()
+    };
+    until("the replicas are missed", || {
+        second.fill();
+        third.fill();
+        let response = publish();
+        assert!(!response.contains("cluster recover"), "{response}");
+        response.contains("too few replicas respond")
+    });
+    until("all are ready", || addresses.iter().all(|address| get(*address, "/health/ready").status == 204));
+    servers[1..].iter_mut().for_each(|(process, _)| process.kill());
+    until("a recovery is advised", || publish().contains("cluster recover"));
+}
