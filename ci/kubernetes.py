@@ -164,7 +164,7 @@ class Kubernetes:
 
 
 def check_restricted(cluster: Kubernetes) -> None:
-    """Check the rules that the Pod Security Standards add for a restricted namespace, and those of a quota."""
+    """Check the Pod Security Standards of a restricted namespace, the memory and the time to stop."""
     pod = cluster.spec["template"]["spec"]
     context = {**pod["securityContext"], **cluster.container["securityContext"]}
     require(context["runAsNonRoot"] and context["allowPrivilegeEscalation"] is False, "it may become root")

@@ -157,14 +157,12 @@ pub fn advice_for(message: &str) -> Option<String> {
         Some("the disk is full: free some space, or let consumers catch up so that retention can".to_owned())
     } else if has(EXDEV) {
         Some(
-            "an overlay file system can't move a directory of a lower layer, such as a container's image: copy \
-             the data directory to a volume"
+            "an overlay file system can't move a directory of a lower layer, such as a container's image: \
+             copy the data directory to a volume"
                 .to_owned(),
         )
     } else if message.contains("cannot lock") && NO_LOCKS.iter().any(|errno| has(errno.raw_os_error())) {
-        Some(
-            "this file system has no locks: mount it with support for `flock`, or use another one".to_owned(),
-        )
+        Some("this file system has no locks: mount it with support for `flock`, or use another".to_owned())
     } else {
         None
     }

@@ -309,13 +309,13 @@ impl Replica {
         let missing = self.name_missing_voters(members, others);
         if self.has_running_majority(members, others) {
             return format!(
-                "{problem}, although a majority of the servers is connected; check the alerts and the free disk \
-                 space of this server and {missing}"
+                "{problem}, although a majority of the servers is connected; check the alerts and the \
+                 free disk space of this server and {missing}"
             );
         }
         format!(
-            "{problem}; check that {missing} run, can be reached, and have their data. If a majority is lost for \
-             good, run `disruptor cluster recover`"
+            "{problem}; check that {missing} run, can be reached, and have their data. If a majority is \
+             lost for good, run `disruptor cluster recover`"
         )
     }
 

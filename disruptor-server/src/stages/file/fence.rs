@@ -67,8 +67,8 @@ impl Fence {
             // Without the lock, a failover could duplicate lines. NFS grants none on a read-only descriptor.
             Err(TryLockError::Error(error)) => {
                 return Err(io::Error::other(format!(
-                    "cannot lock {}: {error}; in a cluster, the stage needs a file system with locks, and every \
-                     server must be allowed to write to that file",
+                    "cannot lock {}: {error}; in a cluster, the stage needs a file system with locks, and \
+                     every server must be allowed to write to that file",
                     path.display()
                 )));
             }
