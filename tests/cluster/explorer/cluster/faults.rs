@@ -16,11 +16,15 @@ pub(super) enum Part {
     Threads,
     Disk,
     Names,
+    Clock,
+    Clients,
 }
 
 impl Cluster {
     pub(super) fn inject(&'static self, fault: Fault) {
-        self.is_whole.set(false);
+        if !matches!(fault, Fault::SlowClients { .. }) {
+            self.is_whole.set(false);
+        }
         self.note_peers();
         match fault {
             Fault::Kill(span) => self.during(&span, Part::Process, Server::kill),
@@ -42,12 +46,11 @@ impl Cluster {
                 self.disturb_links(&span, None, false, Effect::Resets { percent })
             }
             Fault::NoNames(span) => self.during(&span, Part::Names, forget_names),
-            Fault::Clock { servers, seconds } => {
-                for server in self.choose(&servers) {
-                    server.host.clock_offset_seconds.update(|offset| offset + seconds);
-                }
-                // Retention goes by the wall clock.
-                self.load.has_true_clocks.set(false);
+            Fault::Clock { seconds, span } => {
+                self.during(&span, Part::Clock, |server| self.set_clock(server, seconds))
+            }
+            Fault::SlowClients { habit, span } => {
+                self.during(&span, Part::Clients, |server| self.start_slow_clients(server, habit));
             }
         }
     }
@@ -60,7 +63,7 @@ impl Cluster {
         servers
     }
 
-    fn during(&'static self, span: &Span, part: Part, begin: impl Fn(&Server)) {
+    fn during(&'static self, span: &Span, part: Part, begin: impl Fn(&'static Server)) {
         for server in self.announce(span) {
             begin(server);
             let mut ends = server.fault_ends.borrow_mut();
@@ -77,6 +80,8 @@ impl Cluster {
             Part::Threads => self.resume_server(server),
             Part::Disk => server.set_disk(DiskState::Healthy),
             Part::Names => self.write_host_names_of(server),
+            Part::Clock => self.set_clock(server, 0),
+            Part::Clients => server.end_slow_clients(),
         }
     }
 
@@ -137,8 +142,16 @@ impl Cluster {
         self.machines.network.conditions.borrow().iter().all(|condition| condition.end <= now())
     }
 
-    /// Members that are down stay down, and clocks stay wrong.
+    /// Members that are down stay down.
     pub(super) fn end_faults(&self) {
+        self.end_faults_except_clocks();
+        for server in self.servers.borrow().iter().chain([&self.operator]) {
+            self.set_clock(server, 0);
+        }
+    }
+
+    pub(super) fn end_faults_except_clocks(&self) {
+        self.servers.borrow().iter().for_each(|server| server.end_slow_clients());
         self.pending_faults.take().into_iter().for_each(tasks::cancel);
         for _ in 0..self.awaited_interruptions.take() {
             self.tell("  an earlier step's interruption is dropped, because it hasn't begun yet");

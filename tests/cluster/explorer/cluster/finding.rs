@@ -49,6 +49,12 @@ pub(crate) enum Check {
     Stuck,
     /// A good majority runs, but takes no events
     MajorityStalls,
+    /// A SIGTERM pauses the writes of a whole cluster for a second or more
+    Handover,
+    /// A server leads although its clock is far from the others
+    WrongClock,
+    /// The disks stay full, although retention could make room
+    FullDisk,
     /// A server reports good health although it can't work
     FalseHealth,
     /// A replica that has lost acknowledged events is shown as a voter, without a warning

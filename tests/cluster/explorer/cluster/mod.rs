@@ -12,17 +12,21 @@
 //! | `builds` | deploys a service's new build, and checks the calls meanwhile |
 //! | `channels` | checks and resumes the channels between two services |
 //! | `effects` | checks that a former leader's effects stop |
+//! | `clocks`, `full_disks`, `handover` | check what a wrong clock, a small disk and a SIGTERM may cost |
 //! | `votes` | checks that a replica with an intact disk keeps its vote |
 //! | `settle`, `verify` | ends all faults, waits for the recovery, and reads every replica |
 
 mod builds;
 mod channels;
+mod clocks;
 mod corruption;
 mod damage;
 mod effects;
 mod faults;
 mod finding;
+mod full_disks;
 mod gossip;
+mod handover;
 mod http;
 mod load;
 mod model;
@@ -111,6 +115,8 @@ struct Cluster {
     pending_faults: RefCell<Vec<TaskId>>,
     awaited_interruptions: Cell<u32>,
     late_wakings: RefCell<Vec<LateWaking>>,
+    /// Counts the beginnings of all that may delay a write, other than what clients do.
+    upsets: Cell<u64>,
     /// Whether nothing has happened since the cluster settled.
     is_whole: Cell<bool>,
     /// Whether a server has healed, so that the run ends with a test of its vote.
@@ -173,7 +179,8 @@ impl Cluster {
             logs.extend(TARGETS.map(|name| (name.into(), Log::new(Kind::Stream, existence, retention))));
         }
         for service in programs.service.iter().flat_map(Service::and_partner) {
-            logs.insert(service.name.clone(), Log::new(Kind::Calls, Existence::Live, "all"));
+            let retention = setup.log_retention.as_deref().unwrap_or("all");
+            logs.insert(service.name.clone(), Log::new(Kind::Calls, Existence::Live, retention));
             logs.insert(service.outputs(), Log::new(Kind::Outputs, Existence::Live, "all"));
         }
         let forgets_keys = logs.values().any(|log| !log.keeps_all());
@@ -196,6 +203,7 @@ impl Cluster {
             pending_faults: RefCell::default(),
             awaited_interruptions: Cell::new(0),
             late_wakings: RefCell::default(),
+            upsets: Cell::new(0),
             is_whole: Cell::new(false),
             has_healed: Cell::new(false),
             are_disks_intact: Cell::new(true),
@@ -242,6 +250,7 @@ impl Cluster {
         }
         self.tell(&text);
         self.stir();
+        self.note_upset(&action);
         if let Err(reason) = self.check_builds_allow(&action) {
             return self.skip(reason);
         }
@@ -258,6 +267,7 @@ impl Cluster {
                 self.tell("  the interruption begins");
                 self.awaited_interruptions.update(|count| count - 1);
                 self.report.borrow_mut().actions += 1;
+                self.note_upset(&Action::Fault(interruption.fault.clone()));
                 self.inject(interruption.fault);
             });
         }

@@ -18,6 +18,7 @@ use super::faults::Part;
 use super::finding::{Checked, ensure};
 use super::http::{Connection, TOKEN, TOKEN_SHA256};
 use super::model::ORDERS;
+use super::service::Service;
 use crate::scenario::Names;
 use crate::tracer::tasks::{TaskId, now, timeout};
 use crate::tracer::{DiskState, Exit, Host, Process};
@@ -66,6 +67,7 @@ pub(super) struct Server {
     pub(super) forgotten: RefCell<Option<BTreeMap<String, u64>>>,
     pub(super) defect: RefCell<Option<Defect>>,
     pub(super) idle_connections: RefCell<Vec<Connection>>,
+    pub(super) slow_clients: RefCell<Vec<TaskId>>,
     /// The task that will end its latest fault of each part.
     pub(super) fault_ends: RefCell<BTreeMap<Part, TaskId>>,
 }
@@ -125,6 +127,7 @@ impl Server {
             forgotten: RefCell::default(),
             defect: RefCell::default(),
             idle_connections: RefCell::default(),
+            slow_clients: RefCell::default(),
             fault_ends: RefCell::default(),
         }))
     }
@@ -335,6 +338,12 @@ impl Cluster {
         if self.setup.configured {
             let streams = self.model.borrow().streams();
             config["pipelines"] = streams.iter().map(|name| self.definition(name)).collect();
+        }
+        if let Some(retention) = &self.setup.log_retention {
+            let logs = self.service.iter().flat_map(Service::and_partner);
+            let mut pipelines = config["pipelines"].as_array().cloned().unwrap_or_default();
+            pipelines.extend(logs.map(|service| json!({"name": service.name, "retention": retention})));
+            config["pipelines"] = pipelines.into();
         }
         config
     }

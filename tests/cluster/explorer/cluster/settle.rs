@@ -35,6 +35,9 @@ pub(super) struct Mended;
 impl Cluster {
     pub(super) async fn settle(&'static self) {
         self.tell("  the faults end");
+        self.upsets.update(|count| count + 1);
+        self.end_faults_except_clocks();
+        self.check_wrong_clock().await;
         self.end_faults();
         let (up, mut down): (Vec<_>, Vec<_>) = self.members().into_iter().partition(|server| server.is_up());
         let unsettled = self.unsettled.get();

@@ -37,6 +37,10 @@ impl Cluster {
             self.require(async || self.check_archive()).await?;
         }
         self.require(async || self.check_new_calls_work().await).await?;
+        // These two need the service's whole log.
+        if self.setup.log_retention.is_some() {
+            return Ok(());
+        }
         if ["ledger", "bank"].contains(&self.main_pipeline()) {
             self.require(async || self.check_ledger().await).await?;
         }
@@ -82,9 +86,7 @@ impl Cluster {
         for stage in response["status"]["stages"].as_array().into_iter().flatten() {
             ensure!(stage["lag"] == 0, Stuck, "on {leader}, a stage doesn't finish: {stage}");
         }
-        // A timer waits for a clock that was set back.
-        let timers_end = |service: &&Service| service.timers_end && self.load.has_true_clocks.get();
-        let Some(service) = self.service.as_ref().filter(timers_end) else { return Ok(()) };
+        let Some(service) = self.service.as_ref().filter(|service| service.timers_end) else { return Ok(()) };
         for server in self.members() {
             let status = self.get(server, &format!("{API}/{}/service", service.name)).await;
             ensure!(status.json()["timers"] == 0, Stuck, "on {server}, timers don't fire: {status}");

@@ -50,6 +50,7 @@ fn keeps_disks_intact(action: &Action) -> bool {
         | Action::Settle
         | Action::Burst { .. }
         | Action::Stall { .. }
+        | Action::Fill
         | Action::Start { .. }
         | Action::Promote { .. }
         | Action::Change { .. }

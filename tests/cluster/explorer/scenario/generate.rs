@@ -25,6 +25,8 @@ enum Needs {
     Service,
     Input,
     Names,
+    /// Retention that soon removes all that clients write.
+    Retention,
     /// Pipelines that the API may change.
     Api,
 }
@@ -39,13 +41,14 @@ const FAULTS: &[Kind] = &[
     kind(3, Needs::Nothing, &["stop {some} {span}", "reload {some}"]),
     kind(5, Needs::Cluster, &["pause {some} --for {time}"]),
     kind(6, Needs::Nothing, &["power {some} {span}", "power all --for {time}"]),
-    kind(4, Needs::Nothing, &["disk {slow|hung|failing|unreadable|full} {some} {span}"]),
+    kind(4, Needs::Nothing, &["disk {slow|hung|failing|unreadable|full|small} {some} {span}"]),
     kind(5, Needs::Cluster, &["cut {some} {|--one-way} {|--from {one}} {span}"]),
     kind(3, Needs::Cluster, &["delay {5ms|50ms|300ms} {some} {span}"]),
     kind(4, Needs::Cluster, &["throttle {50000|200000|1000000} {one} {span}"]),
     kind(4, Needs::Cluster, &["resets {1|5|20|100} {some} {span}"]),
     kind(2, Needs::Names, &["no-names {some} {span}"]),
-    kind(1, Needs::Nothing, &["clock {some} {-86400|-60|-2|2|60|86400}"]),
+    kind(4, Needs::Nothing, &["clock {-86400|86400|-86400|86400|-60|-2|2|60} {some} {span}"]),
+    kind(3, Needs::Nothing, &["slow-clients {habit} {some} {span}"]),
 ];
 
 const ACTIONS: &[Kind] = &[
@@ -54,6 +57,12 @@ const ACTIONS: &[Kind] = &[
     kind(4, Needs::Nothing, &["burst {20|60} --padding {20000|200000}"]),
     kind(1, Needs::Nothing, &["burst {1|2} --padding 3500000"]),
     kind(1, Needs::Nothing, &["stall {one}"]),
+    kind(
+        6,
+        Needs::Cluster,
+        &["settle\nslow-clients {habit} {leader|leader|all}\nwait {time}\nstop {leader|{one}} {span}"],
+    ),
+    kind(10, Needs::Retention, &["fill"]),
     kind(
         8,
         Needs::Nothing,
@@ -132,6 +141,9 @@ const RESEND: &str = "wait {10s|20s|30s}\nstop {all|leader} --for {time}\nresend
 /// The option for the service with a new build, which each of its seeds deploys between the other steps.
 const DEPLOYED: &str = "service bank";
 
+/// The option for the service that logs its requests as they are, so that padding makes its log grow.
+const RAW_INPUTS: &str = "service ledger";
+
 struct Draw {
     random: Rng,
     servers: usize,
@@ -193,6 +205,9 @@ impl Draw {
         self.option(20, "writeback");
         self.option(15, "configured");
         self.option(35, "retention {retention}");
+        if self.options.iter().any(|it| it == RAW_INPUTS) {
+            self.option(40, "log-retention {8s|256KiB|1MiB}");
+        }
         self.option(30, "routes {all|{retention}}");
         self.option(25, "archive");
         self.option(15, "input");
@@ -214,6 +229,11 @@ impl Draw {
             Needs::Service => self.has("service"),
             Needs::Input => self.has("input"),
             Needs::Names => self.has("names"),
+            Needs::Retention => {
+                let frees_orders =
+                    self.has("retention") && !self.options.iter().any(|it| it == "retention 3600s");
+                self.has("log-retention") || frees_orders && !self.has("routes")
+            }
             Needs::Api => !self.has("configured"),
         }
     }
@@ -298,6 +318,7 @@ impl Draw {
             "pipeline" if self.has("routes") => "{orders|even|odd}",
             "pipeline" => "orders",
             "retention" => "{2s|8s|3600s|256KiB|1MiB}",
+            "habit" => "{all|all|all|half-head|half-body|trickle|reader|pipelined|socket}",
             "harm" => "{bit|bit|bit|block|truncated|missing}",
             "segments" => "{stream|list}/journal/*.segment",
             "file" if self.servers == 1 => "{*|*.json|*.segment|*.segment}",

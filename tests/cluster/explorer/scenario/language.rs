@@ -62,6 +62,9 @@ pub(crate) struct Setup {
     /// The retention of `orders`
     #[arg(long, default_value = "all", value_parser = parse_retention)]
     pub(crate) retention: String,
+    /// The retention of the service's log
+    #[arg(long, value_name = "RETENTION", value_parser = parse_retention, requires = "service")]
+    pub(crate) log_retention: Option<String>,
     /// Route each event of `orders` to the pipeline `even` or `odd`, which have this retention
     #[arg(long, value_name = "RETENTION", value_parser = parse_retention)]
     pub(crate) routes: Option<String>,
@@ -141,6 +144,9 @@ pub(crate) enum Action {
     Stall {
         server: Who,
     },
+    /// Restart all servers with small disks, and write more than fits. Retention must make room, also after a
+    /// group has held it up until the disks were full
+    Fill,
     /// Start servers that are down
     Start {
         servers: Who,
@@ -339,7 +345,7 @@ pub(crate) enum Action {
 pub(crate) enum Fault {
     /// Send SIGKILL
     Kill(Span),
-    /// Send SIGTERM
+    /// Send SIGTERM. If the cluster is whole, the others must take writes within a second
     Stop(Span),
     /// Send SIGSTOP
     Pause(Span),
@@ -387,13 +393,39 @@ pub(crate) enum Fault {
     },
     /// Let no name resolve
     NoNames(Span),
-    /// Move wall clocks by so many seconds
+    /// Keep clients connected that never finish. The cluster still counts as whole
+    SlowClients {
+        #[arg(value_enum)]
+        habit: Habit,
+        #[command(flatten)]
+        span: Span,
+    },
+    /// Make wall clocks wrong by so many seconds, until they are corrected
     Clock {
-        servers: Who,
         #[arg(allow_negative_numbers = true)]
         #[arg(value_parser = value_parser!(i64).range(-MAX_JUMP_SECONDS..=MAX_JUMP_SECONDS))]
         seconds: i64,
+        #[command(flatten)]
+        span: Span,
     },
+}
+
+#[derive(Clone, Copy, PartialEq, ValueEnum)]
+pub(crate) enum Habit {
+    /// Sends half of a request's head
+    HalfHead,
+    /// Sends half of a body
+    HalfBody,
+    /// Sends a body byte by byte, and so never times out
+    Trickle,
+    /// Follows `orders`, and reads nothing
+    Reader,
+    /// Sends many requests on one connection, and reads no response
+    Pipelined,
+    /// Sends queries on a service's WebSocket, and reads nothing
+    Socket,
+    /// One client of each kind
+    All,
 }
 
 #[derive(Clone, Args)]

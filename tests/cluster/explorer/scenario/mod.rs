@@ -21,7 +21,7 @@ use clap::Parser;
 
 pub(crate) use generate::generate;
 pub(crate) use language::{
-    Action, BackupOptions, Checkpoint, Damage, Fault, Harm, MAX_BATCH_EVENTS, MAX_PADDING_BYTES,
+    Action, BackupOptions, Checkpoint, Damage, Fault, Habit, Harm, MAX_BATCH_EVENTS, MAX_PADDING_BYTES,
     MissedChange, Names, RecoverOptions, Seeds, Setup, Span, Who,
 };
 pub(crate) use shrink::shrink;

@@ -20,6 +20,9 @@ use super::tasks::{announce, up_to};
 /// JetStream reserves 1 GiB for each pipeline by default.
 pub(super) const DISK_BYTES: u64 = 64 << 30;
 
+/// The free space of a disk that has just become small.
+pub(crate) const SMALL_DISK_BYTES: u64 = 16 << 20;
+
 const MAX_SLOW_SYNC_TIME: Duration = Duration::from_millis(700);
 
 #[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
@@ -35,6 +38,8 @@ pub(crate) enum DiskState {
     Unreadable,
     /// There is no free block
     Full,
+    /// 16 MiB are free
+    Small,
 }
 
 #[derive(Clone, Copy)]
@@ -72,12 +77,13 @@ impl Disk {
     }
 
     pub(crate) fn set_state(&self, state: DiskState) -> io::Result<()> {
-        if state == DiskState::Full {
+        if matches!(state, DiskState::Full | DiskState::Small) {
             // Removed files must not free space later, when the disk forgets them.
             self.flush()?;
             let usage = statvfs(&self.root)?;
-            self.resize((usage.blocks() - usage.blocks_free()) * usage.block_size())?;
-        } else if self.state() == DiskState::Full {
+            let free_bytes = if state == DiskState::Small { SMALL_DISK_BYTES } else { 0 };
+            self.resize((usage.blocks() - usage.blocks_free()) * usage.block_size() + free_bytes)?;
+        } else if matches!(self.state(), DiskState::Full | DiskState::Small) {
             self.resize(DISK_BYTES)?;
         }
         self.state.set(state);

@@ -34,7 +34,7 @@ pub(crate) mod trace;
 mod waits;
 mod watchdog;
 
-pub(crate) use disk::DiskState;
+pub(crate) use disk::{DiskState, SMALL_DISK_BYTES};
 pub(crate) use host::{Host, Machines, Settings};
 pub(crate) use image::Image;
 pub(crate) use namespaces::isolate;

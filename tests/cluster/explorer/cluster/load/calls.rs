@@ -22,6 +22,17 @@ impl Cluster {
         self.call_with_key(service, format!("call-{number}"), &body, server).await
     }
 
+    /// Sends a call whose JSON is followed by spaces.
+    pub(in crate::cluster) async fn call_padded(
+        &self,
+        service: &Service,
+        padding: u32,
+    ) -> Result<(), String> {
+        let number = self.next_number();
+        let body = service.draw_call(number) + &" ".repeat(padding as usize);
+        self.call_with_key(service, format!("call-{number}"), &body, None).await
+    }
+
     /// Sends a call that only the service's new build knows.
     pub(in crate::cluster) async fn call_new(
         &self,

@@ -26,6 +26,7 @@ impl Cluster {
         server: &Server,
         is_idle: bool,
     ) -> Result<(), Skipped> {
+        self.load.has_had_group.set(true);
         let old = self.model.borrow_mut().group.take();
         if let Some(old) = old {
             self.ask(server, format!("DELETE {}", group_path(&old.name)), "").await;

@@ -7,6 +7,7 @@ mod publish;
 mod read;
 mod retry;
 mod session;
+mod slow;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -38,6 +39,8 @@ pub(super) struct State {
     /// Set while the cluster settles. Clients then publish nothing new.
     pub(super) is_resting: Cell<bool>,
     pub(super) has_true_clocks: Cell<bool>,
+    /// Whether `orders` may have a consumer group, which holds up its retention.
+    pub(super) has_had_group: Cell<bool>,
     /// False once an operator has removed events, which the archive keeps.
     pub(super) has_exact_archive: Cell<bool>,
     stirred_at: Cell<Duration>,
@@ -52,6 +55,7 @@ impl Default for State {
         Self {
             is_resting: Cell::new(true),
             has_true_clocks: Cell::new(true),
+            has_had_group: Cell::new(false),
             has_exact_archive: Cell::new(true),
             stirred_at: Cell::default(),
             numbers: Cell::new(0),

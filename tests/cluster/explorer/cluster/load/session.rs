@@ -25,7 +25,7 @@ const MAX_CALLS_IN_FLIGHT: usize = 16;
 /// A connection that is silent for so long is given up.
 const SILENCE: Duration = Duration::from_secs(2);
 
-const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+pub(super) const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
     Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
 
 /// The parts of a WebSocket frame's first two bytes: RFC 6455, section 5.2.
@@ -64,7 +64,7 @@ fn code_of(problem: &[u8]) -> Value {
     serde_json::from_slice::<Value>(problem).unwrap_or_default()["code"].take()
 }
 
-async fn send(connection: &Connection, frames: &[Frame<'_>]) -> io::Result<()> {
+pub(super) async fn send(connection: &Connection, frames: &[Frame<'_>]) -> io::Result<()> {
     let mut payload = Vec::new();
     frames.iter().for_each(|frame| frame.encode(&mut payload));
     send_message(connection, payload).await

@@ -16,7 +16,7 @@ use super::http::API;
 use super::model::ORDERS;
 use super::server::{READ_TIMEOUT, Ran, Server};
 use super::{Check, Cluster, Finding, Skipped};
-use crate::scenario::{Action, Damage};
+use crate::scenario::{Action, Damage, Fault};
 use crate::tracer::DiskState;
 use crate::tracer::tasks::{sleep, timeout};
 pub(super) use backups::Backup;
@@ -62,6 +62,7 @@ impl Cluster {
             | Action::Diverge { .. }
             | Action::AcceptDivergence { .. }
             | Action::SpoilInput
+            | Action::Fill
             | Action::Backup { .. }
             | Action::Restore { .. }
             | Action::RestoreCluster { .. }
@@ -87,7 +88,13 @@ impl Cluster {
 
     pub(super) async fn act(&'static self, action: Action) -> Result<(), Skipped> {
         match action {
-            Action::Fault(fault) => self.inject(fault),
+            Action::Fault(fault) => {
+                if let Fault::Stop(span) = &fault {
+                    self.watch_handover(&span.servers);
+                }
+                self.inject(fault);
+            }
+            Action::Fill => self.fill().await?,
             Action::Wait { time } => sleep(time).await,
             Action::Settle => self.settle().await,
             Action::Burst { requests, padding } => self.burst(requests, padding).await,
