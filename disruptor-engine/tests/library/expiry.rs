@@ -126,7 +126,8 @@ fn ids_that_fill_their_budget_give_way_once_retention_has_removed_their_events()
     let scratch = tempfile::tempdir().expect("a directory");
     let account = disruptor_engine::memory::Budget::new(16 << 20).account("orders");
     let options = Options::new().ring(64).memory(account).keep(Retention::Age(Duration::from_millis(1)));
-    let stream = options.open(scratch.path()).expect("opened");
+    // With an index, the ids would move to the disk.
+    let stream = options.id_time(Duration::ZERO).open(scratch.path()).expect("opened");
     let (hold, mut publisher) = (stream.position("hold", 0).expect("a position"), stream.publisher());
     let mut publish =
         |number: u32| publisher.publish(Message::new("").id(&format!("{number:0>50000}"))).map(drop);

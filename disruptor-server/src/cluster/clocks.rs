@@ -27,9 +27,10 @@ pub(super) struct Clocks(Mutex<BTreeMap<String, (SystemTime, Instant)>>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Right,
-    /// A majority agrees on another time.
+    /// A majority agrees on another time. Or none agrees, and this clock is ahead of all others, so that its
+    /// retention would do the most harm.
     Wrong,
-    /// No majority agrees.
+    /// No majority agrees, and another clock is later.
     Disputed,
 }
 
@@ -69,7 +70,7 @@ fn judge(own: SystemTime, others: &[SystemTime]) -> Verdict {
     };
     if has_majority(&own) {
         Verdict::Right
-    } else if others.iter().any(has_majority) {
+    } else if others.iter().any(has_majority) || others.iter().all(|other| *other < own) {
         Verdict::Wrong
     } else {
         Verdict::Disputed
@@ -81,13 +82,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_majority_proves_a_clock_wrong() {
+    fn a_clock_is_wrong_against_a_majority_or_else_if_it_is_the_latest() {
         let at = |seconds: &u64| SystemTime::UNIX_EPOCH + Duration::from_secs(*seconds);
         for (others, verdict) in [
             (&[][..], Verdict::Right),
             (&[105, 900], Verdict::Right),
             (&[900, 905], Verdict::Wrong),
             (&[100, 0, 1, 2], Verdict::Wrong),
+            (&[0], Verdict::Wrong),
             (&[900], Verdict::Disputed),
             (&[0, 900], Verdict::Disputed),
         ] {

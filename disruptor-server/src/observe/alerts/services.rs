@@ -92,7 +92,7 @@ fn stuck_effect(name: &str, effect: &ServiceEffect, is_critical: bool, now: Syst
 
 /// Reports something that has gone wrong in a service without stopping it.
 fn warning(ServiceWarning { stage, reason, count, .. }: &ServiceWarning) -> Finding {
-    let help = "The service keeps running. Correct its program, and deploy the new build.";
+    let help = "The service keeps running. If the cause is in its program, deploy a corrected build.";
     let mut finding = Finding::new(AlertLevel::Warning, AlertKind::Failing, capitalize(reason), help);
     finding.alert.stage.clone_from(stage);
     finding.with_events(*count).with_key(reason)
