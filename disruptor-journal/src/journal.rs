@@ -212,9 +212,10 @@ impl Journal {
     #[inline]
     pub fn date_next(&mut self, time: impl FnOnce() -> SystemTime) -> Result<(), Error> {
         let Some(expiry) = &mut self.expiry else { return Ok(()) };
-        let begins_period = expiry.date(time(), self.writer.is_idle());
+        let begins_period =
+            expiry.date(time(), self.writer.is_idle(), self.writer.next() == self.joined_with);
         let newest = expiry.newest;
-        if begins_period && self.failed.is_none() && self.writer.next() != self.joined_with {
+        if begins_period && self.failed.is_none() {
             self.commit()?;
             let last_written = (!self.writer.segment_events().is_empty()).then(|| Now::read().latest());
             self.writer.expire(last_written).map_err(|error| self.fails(error))?;

@@ -109,7 +109,7 @@ impl Expiry {
     /// Notes the time of the next event. Returns true if that event belongs in another segment than the
     /// previous one, because the older events would otherwise have to wait for its expiry.
     #[inline]
-    pub(crate) fn date(&mut self, time: SystemTime, begins_batch: bool) -> bool {
+    pub(crate) fn date(&mut self, time: SystemTime, begins_batch: bool, is_joined: bool) -> bool {
         if begins_batch {
             let now = Now::read();
             self.earliest_date =
@@ -119,7 +119,7 @@ impl Expiry {
         // The events that the journal was opened with have the time of their file.
         let undated = || if self.events.is_empty() { time } else { self.noticed.1 };
         self.newest = Some(self.newest.unwrap_or_else(undated).max(time));
-        if self.period_end.is_some_and(|end| time < end) {
+        if is_joined || self.period_end.is_some_and(|end| time < end) {
             return false;
         }
         // Expired events share a segment, and so do those from the future. That bounds the segments' number.
@@ -268,7 +268,7 @@ mod tests {
         let opened = SealedSegment { end: 0, ..full()[0] };
         let mut expiry = Expiry::new(Retention::Age(hour * 40), &opened, 0).expect("events expire");
         let times = (0..2_000).map(|hours| now - hour * 1_000 + hour * hours);
-        assert_eq!(times.filter(|time| expiry.date(*time, false)).count(), 4);
+        assert_eq!(times.filter(|time| expiry.date(*time, false, false)).count(), 4);
     }
 
     #[test]

@@ -130,7 +130,8 @@ fn unknown_fields_names_and_codes_of_a_newer_server_are_tolerated() {
     assert_eq!((status.state, status.inputs[0].state), (PipelineState::Unknown, api::InputState::Unknown));
     assert_eq!(json!(client.pipeline("a").definition().expect("a definition"))["groups"], 2);
 
-    let alert = json!({"level": "info", "kind": "memory", "text": "low", "help": "", "since": "", "used": 1});
+    let alert =
+        json!({"level": "info", "kind": "weather", "text": "low", "help": "", "since": "", "used": 1});
     let (client, _) = mock(vec![("200 OK".into(), json!([alert]))]);
     assert_eq!(client.alerts().expect("alerts")[0].kind, AlertKind::Unknown);
 

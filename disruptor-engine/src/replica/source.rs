@@ -15,7 +15,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_runtime::Sequence;
 
@@ -24,6 +24,7 @@ use crate::consumer::{Consumer, Start};
 use crate::dead::DeadLetters;
 use crate::registry::Named;
 use crate::stream::StreamCore;
+use crate::stream::time_of;
 use crate::{ConsumeError, Error, Stream};
 
 /// The interval at which the position is stored.
@@ -447,6 +448,7 @@ fn read_units(
     // The first event of the unit that is being read.
     let mut unit_start = consumer.next;
     into.begin(consumer.next);
+    let (age, mut period_end) = (consumer.core.options.retention_age(), None);
     while consumer.next < limit {
         // `consumer.batch` has the events that the consumer has loaded into memory.
         let Some(event) = consumer.batch.get(consumer.next) else {
@@ -455,7 +457,12 @@ fn read_units(
         };
         // The first unit is read whatever its size. Otherwise the reader could never get past it.
         let is_after_first_unit = unit_start > into.first();
-        if is_after_first_unit && into.size() + event.len() > max_bytes {
+        // A replica stores a batch in one segment, where old events would have to wait for the newest.
+        let is_in_later_period = age.is_some_and(|age| {
+            let time = time_of(event);
+            period_end.get_or_insert_with(|| end_of_period(time, age)).is_some_and(|end| end <= time)
+        });
+        if is_after_first_unit && (is_in_later_period || into.size() + event.len() > max_bytes) {
             // Leave this whole unit to the next read.
             into.truncate(unit_start);
             consumer.next = unit_start;
@@ -470,6 +477,11 @@ fn read_units(
     }
     assert_eq!(into.end(), consumer.next, "the next read continues where this batch ends");
     Ok(())
+}
+
+/// Returns the time until which events may share a segment with one from `time`. Expired events all may.
+fn end_of_period(time: SystemTime, age: Duration) -> Option<SystemTime> {
+    time.checked_add(age / 4).max(SystemTime::now().checked_sub(age))
 }
 
 impl Drop for Source {

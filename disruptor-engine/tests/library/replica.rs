@@ -250,6 +250,23 @@ fn a_reader_of_a_stream_that_was_closed_and_cut_gets_an_error() {
 }
 
 #[test]
+fn a_replica_gets_events_of_different_ages_apart() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let scratch = tempfile::tempdir().expect("a directory");
+    let leader = Options::new().keep(Retention::Age(DAY * 100)).open(scratch.path()).expect("opened");
+    let source = Source::new(&leader, COPY).expect("created");
+    for days in [90, 80, 50, 0] {
+        let event = Message::new("visit").time(SystemTime::now() - DAY * days);
+        leader.publisher().publish(event).expect("published").wait().expect("committed");
+    }
+    let mut batch = Batch::default();
+    for (from, end) in [(0, 2), (2, 3), (3, 4)] {
+        source.read_whole_from(from, &mut batch, usize::MAX).expect("readable");
+        assert_eq!(batch.end(), end);
+    }
+}
+
+#[test]
 fn a_conditional_append_is_read_whole() {
     let scratch = tempfile::tempdir().expect("a directory");
     let here = scratch.path().join("here");

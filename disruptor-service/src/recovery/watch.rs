@@ -15,6 +15,7 @@ use disruptor_journal::Sequence;
 use crate::base::failure::{Failure, RunError};
 use crate::base::skip::Skip;
 use crate::ring::ports::Ports;
+use crate::stored::builds::Build;
 use crate::stored::decisions::{self, Decisions};
 use crate::stored::manifest::{self, Manifest, UNRECORDED};
 
@@ -172,9 +173,14 @@ impl Watch {
     }
 
     /// Stores the planned manifest, whose changes then apply from the current end of the log on. `build` is
-    /// the id of this new leader's build.
-    pub(crate) fn store_manifest(&mut self, log: &Stream, ports: &Ports, build: u32) -> Result<(), Failure> {
-        let manifest = self.manifest_to_record(log, build);
+    /// this new leader's.
+    pub(crate) fn store_manifest(
+        &mut self,
+        log: &Stream,
+        ports: &Ports,
+        build: &Build,
+    ) -> Result<(), Failure> {
+        let manifest = self.manifest_to_record(log, ports, build);
         // If the saved manifest can't be loaded, it is overwritten.
         let is_saved = matches!(Manifest::load(log), Ok(Some(saved)) if saved == manifest);
         if !is_saved {
@@ -184,10 +190,14 @@ impl Watch {
         Ok(())
     }
 
-    /// Returns the planned manifest as it must be stored for a leader that goes live now. `build` is the
-    /// id of this leader's build.
-    fn manifest_to_record(&self, log: &Stream, build: u32) -> Manifest {
+    /// Returns the planned manifest as it must be stored for a leader that goes live now.
+    fn manifest_to_record(&self, log: &Stream, ports: &Ports, build: &Build) -> Manifest {
         let mut manifest = self.planned.clone().effective_by(log.next_sequence());
+        // A manifest without shapes has the last leader's version instead of an id, or else the log has it.
+        if i64::from(manifest.build).max(ports.version.get()).max(1) == i64::from(build.version) {
+            manifest.build = build.id;
+        }
+        let build = build.id;
         if self.may_differ_from_last_leader(&manifest, build) {
             // The standbys' states may then differ from this leader's too. So tell each standby that runs
             // `build` to replace its states with a snapshot that this leader takes after `build_from`.

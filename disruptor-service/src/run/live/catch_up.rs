@@ -256,7 +256,7 @@ impl<D: Declaration> Run<D> {
     /// Stores the planned manifest and its list of effects. Returns true if either has changed.
     fn store_plan(&self, watch: &mut Watch) -> Result<bool, Failure> {
         let old_generation = watch.stored.generation;
-        watch.store_manifest(&self.log, &self.handle.ports, self.shared.build.id)?;
+        watch.store_manifest(&self.log, &self.handle.ports, &self.shared.build)?;
         let has_manifest_changed = watch.stored.generation != old_generation;
         effects::remove_unused_positions(&self.log, &watch.planned)?;
         let has_list_changed = effects::save_list(&self.log, &watch.planned)?;
