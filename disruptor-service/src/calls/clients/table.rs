@@ -326,11 +326,12 @@ impl<R> Clients<R> {
         self.stored_bytes + self.others.len() * size_of::<(u128, Client<R>)>()
     }
 
-    /// Sets the limit for `bytes`, and forgets the clients that exceed it or have expired by `now`.
+    /// Sets the limit for `bytes`, and forgets the clients that exceed it. Expiry alone mustn't do that here:
+    /// after an outage, an overdue timer would come before the clients have had time to return.
     #[inline]
     pub(crate) fn set_limit(&mut self, max_bytes: usize, now: u64) {
         self.max_bytes = max_bytes;
-        if now >= self.next_expiry || self.is_full() {
+        if self.is_full() {
             self.forget_silent_clients(now);
         }
     }
