@@ -35,7 +35,7 @@ function frame(kind, number, body = "") {
 async function throughSocket() {
   const socket = new WebSocket(`${url.replace("http", "ws")}/api/v1/disruptor/bank/connect`);
   const messages = on(socket, "message");
-  const receive = async () => /** @type {Buffer} */ ((await messages.next()).value[0]);
+  const receive = async () => /** @type {Buffer} */ ((await messages.next()).value?.[0]);
   await once(socket, "open");
   const never = Buffer.from([0, 0, 0, 0, 0, 0, 0, 128]);
   socket.send(Buffer.concat([Buffer.from([27, 0, 0, 0, HELLO, 1, 0]), randomBytes(16), never]));

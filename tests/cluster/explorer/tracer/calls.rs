@@ -183,6 +183,7 @@ fn describe_machine(thread: &Thread) -> Outcome {
             let fields = ["Linux", &thread.host().name, "6.12.0", "1", "x86_64", ""];
             thread.write(first, fields.map(|field| format!("{field:\0<65}")).concat().as_bytes())?;
         }
+        libc::SYS_sched_getparam => thread.write(second, &[0; size_of::<libc::c_int>()])?,
         libc::SYS_getrusage => thread.write(second, &[0; size_of::<libc::rusage>()])?,
         libc::SYS_sched_yield
         | libc::SYS_sched_setaffinity
