@@ -202,6 +202,8 @@ fn the_previous_build_stops_at_a_call_with_a_field_that_it_would_ignore() {
     old().expect("started").call(&Pay { cents: 100 }).expect("a reply");
     for is_refund in [false, true] {
         let new = New {}.service().schemas().start(&scratch).expect("started");
+        // Another build begins with a snapshot. If that covered the call, nobody would read the call again.
+        until("the new build has its snapshot", || new.status().snapshots == 1);
         new.call(&NewPay { cents: 30, is_refund }).expect("a reply");
         new.detach();
         let refusal = old().map(|service| service.detach()).err().map(|error| error.to_string());
