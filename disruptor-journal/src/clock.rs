@@ -32,3 +32,10 @@ impl Now {
         self.system.max(self.steady)
     }
 }
+
+/// Returns how long it takes until `expiry` has come by the clock of retention, or `None` if it has.
+#[doc(hidden)]
+#[must_use]
+pub fn time_until(expiry: SystemTime) -> Option<Duration> {
+    expiry.duration_since(Now::read().earliest()).ok()
+}

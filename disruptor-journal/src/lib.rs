@@ -93,6 +93,8 @@ pub mod tools;
 mod writer;
 
 #[cfg(unix)]
+pub use clock::time_until;
+#[cfg(unix)]
 pub use disruptor_runtime::{BoxError, Sequence};
 #[cfg(unix)]
 pub use encode::{Decode, Encode, EncodeBuffer, Encoder, FromBytes, from_plain, plain};

@@ -559,6 +559,10 @@ impl Named {
         // The witness is an empty file that shows that `path` has existed. Remove the witness first, or
         // `path` would be reported as lost after the rename.
         files::remove_witness(&path).map_err(Error::io("move", &path))?;
+        // A retention by age erases the moved file by its last write, which for a state may be long ago.
+        std::fs::File::open(&path)
+            .and_then(|file| file.set_modified(std::time::SystemTime::now()))
+            .map_err(Error::io("move", &path))?;
         files::rename(&path, &path.with_extension("cut")).map_err(Error::io("move", &path))?;
         // Relaxed: the stream is closed, and only this thread uses it.
         self.state_end.store(NO_STATE, Ordering::Relaxed);

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
+use disruptor_journal::time_until;
 use disruptor_runtime::Sequence;
 
 use super::{DEAD_LETTERS, StreamCore};
@@ -40,10 +41,9 @@ impl StreamCore {
         if self.options.retention_age().is_none() {
             return;
         }
-        let now = SystemTime::now();
         // The list isn't locked while the disk works, because `leftovers_due` runs under the stream's lock.
         let cut_files = lock(&self.cut_files.0).clone();
-        for (path, _) in cut_files.iter().filter(|(_, expiry)| *expiry <= now) {
+        for (path, _) in cut_files.iter().filter(|(_, expiry)| time_until(*expiry).is_none()) {
             let removed = fs::remove_file(path).and_then(|()| files::sync_parent(path));
             if removed.err().is_none_or(|error| error.kind() == ErrorKind::NotFound) {
                 lock(&self.cut_files.0).retain(|(listed, _)| listed != path);
@@ -67,6 +67,7 @@ impl StreamCore {
         if has_reasons {
             return Some(SystemTime::UNIX_EPOCH);
         }
-        lock(&self.cut_files.0).iter().map(|(_, expiry)| *expiry).min()
+        let expiry = lock(&self.cut_files.0).iter().map(|(_, expiry)| *expiry).min()?;
+        SystemTime::now().checked_add(time_until(expiry).unwrap_or_default())
     }
 }

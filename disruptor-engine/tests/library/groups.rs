@@ -354,6 +354,8 @@ fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_not
     stateful.save_snapshot(b"three events").expect("saved");
     stream.save_note("color", b"red").expect("saved");
     drop((plain, stateful, group, stream));
+    let state = scratch.path().join("consumers/state/snapshot");
+    std::fs::File::open(&state).and_then(|it| it.set_modified(std::time::UNIX_EPOCH)).expect("dated");
     truncate(scratch.path(), 2);
 
     let stream = Stream::open(scratch.path()).expect("opened");
@@ -378,7 +380,8 @@ fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_not
         stream.named("state", Start::First).and_then(|mut it| it.load_snapshot()).expect("read"),
         None
     );
-    assert!(scratch.path().join("consumers/state/snapshot.cut").exists());
+    let moved_at = state.with_extension("cut").metadata().and_then(|it| it.modified()).expect("it is kept");
+    assert!(moved_at > std::time::UNIX_EPOCH, "a retention by age counts from the move");
 }
 
 #[test]
