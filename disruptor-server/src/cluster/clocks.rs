@@ -3,14 +3,18 @@
 //! A request is only [`wire::CLOCK`]. The response is the `SystemTime`, encoded with `postcard`.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use super::{Cluster, wire};
+use disruptor_cluster::Cluster;
+
+use super::wire;
 use crate::util::lock;
 
 /// Clocks that are closer than this agree.
 pub(super) const MAX_GAP: Duration = Duration::from_secs(10);
+
+pub(super) const WRONG_CLOCK: &str = "its clock is far from those of the other servers";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const READING_INTERVAL: Duration = Duration::from_secs(5);
@@ -18,10 +22,12 @@ const READING_INTERVAL: Duration = Duration::from_secs(5);
 /// An absent server still counts for this long, so that two others can tell which of them is wrong.
 const READING_LIFETIME: Duration = Duration::from_secs(600);
 
-/// The last reading of each other server's clock. They age by the monotonic clock, so that a jump of this
-/// server's clock shows at once.
-#[derive(Default)]
-pub(super) struct Clocks(Mutex<BTreeMap<String, (SystemTime, Instant)>>);
+pub(super) struct Clocks {
+    raft: Weak<Cluster>,
+    /// The last reading of each other server's clock. They age by the monotonic clock, so that a jump of this
+    /// server's clock shows at once.
+    readings: Mutex<BTreeMap<String, (SystemTime, Instant)>>,
+}
 
 /// How this server's clock compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,28 +41,43 @@ pub(super) enum Verdict {
 }
 
 impl Clocks {
+    pub(super) fn new(raft: &Arc<Cluster>) -> Self {
+        Self { raft: Arc::downgrade(raft), readings: Mutex::default() }
+    }
+
     pub(super) fn verdict(&self) -> Verdict {
-        let readings = lock(&self.0);
+        let readings = lock(&self.readings);
         let others = readings.values().filter_map(|(time, at)| time.checked_add(at.elapsed()));
         judge(SystemTime::now(), &others.collect::<Vec<_>>())
     }
 
+    /// Like [`verdict`](Self::verdict), but first asks the servers that have only just connected.
+    pub(super) fn complete_verdict(&self) -> Verdict {
+        self.read_older_than(READING_LIFETIME);
+        self.verdict()
+    }
+
     /// Reads the clocks whose readings are old.
-    pub(super) fn read(&self, cluster: &Cluster) {
-        lock(&self.0).retain(|_, (_, at)| at.elapsed() < READING_LIFETIME);
-        for server in cluster.raft.connected_nodes() {
-            if server == cluster.node()
-                || lock(&self.0).get(&server).is_some_and(|(_, at)| at.elapsed() < READING_INTERVAL)
+    pub(super) fn read(&self) {
+        self.read_older_than(READING_INTERVAL);
+    }
+
+    fn read_older_than(&self, age: Duration) {
+        let Some(raft) = self.raft.upgrade() else { return };
+        lock(&self.readings).retain(|_, (_, at)| at.elapsed() < READING_LIFETIME);
+        for server in raft.connected_nodes() {
+            if server == raft.name()
+                || lock(&self.readings).get(&server).is_some_and(|(_, at)| at.elapsed() < age)
             {
                 continue;
             }
             let asked_at = Instant::now();
-            if let Ok(Some(response)) = cluster.raft.request(&server, vec![wire::CLOCK], REQUEST_TIMEOUT)
+            if let Ok(Some(response)) = raft.request(&server, vec![wire::CLOCK], REQUEST_TIMEOUT)
                 && let Ok(time) = postcard::from_bytes(&response)
                 // This process may have been stopped meanwhile.
                 && asked_at.elapsed() < REQUEST_TIMEOUT
             {
-                lock(&self.0).insert(server, (time, asked_at));
+                lock(&self.readings).insert(server, (time, asked_at));
             }
         }
     }

@@ -11,7 +11,7 @@ use disruptor_cluster::replication::{Host, Readiness};
 use disruptor_engine::Stream;
 use disruptor_engine::replica::Mirror;
 
-use super::clocks::{Clocks, Verdict};
+use super::clocks::{Clocks, Verdict, WRONG_CLOCK};
 use super::one_line;
 use super::probe::DiskProbe;
 use crate::pipelines::Pipelines;
@@ -27,6 +27,8 @@ pub(super) struct Program {
     pub(super) disk: Arc<DiskProbe>,
     pub(super) clocks: Arc<Clocks>,
     pub(super) leads: bool,
+    /// Whether this replica was elected with a wrong clock. It must then give way, even if that is corrected.
+    pub(super) has_declined_lead: bool,
     /// Whether the cluster's pipeline list records that the pipeline has events.
     pub(super) has_events: bool,
     /// The id of the pipeline in the cluster's list.
@@ -58,6 +60,11 @@ impl Host for Program {
 
     /// Starts the pipeline's inputs and stages, and lets its service accept calls.
     fn lead(&mut self) {
+        // An election can come before the first comparison, and a timer that has fired can't be taken back.
+        self.has_declined_lead = self.clocks.complete_verdict() == Verdict::Wrong;
+        if self.has_declined_lead {
+            return;
+        }
         self.leads = true;
         if let Some(hosted) = self.pipelines.get(&self.definition.name) {
             hosted.pipeline.resume();
@@ -66,7 +73,7 @@ impl Host for Program {
 
     /// Stops serving the pipeline, so that the replication code can close its stream.
     fn release(&mut self) {
-        self.leads = false;
+        (self.leads, self.has_declined_lead) = (false, false);
         // A service's outputs are a second pipeline, whose stages run only on the leader of the service's
         // log. Tell those stages to stop, but don't wait for them.
         if let Some(service) = &self.service
@@ -90,8 +97,8 @@ impl Host for Program {
         if let Some(problem) = self.disk.problem(Instant::now()) {
             return Readiness::Barred(problem);
         }
-        if self.clocks.verdict() == Verdict::Wrong {
-            return Readiness::Barred("its clock is far from those of the other servers".to_owned());
+        if self.has_declined_lead || self.clocks.verdict() == Verdict::Wrong {
+            return Readiness::Barred(WRONG_CLOCK.to_owned());
         }
         match (&self.service, &self.definition.service) {
             (Some(service), _) => service.readiness(self.leads),

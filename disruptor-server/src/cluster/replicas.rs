@@ -187,6 +187,7 @@ impl Cluster {
             disk: Arc::clone(&self.disk),
             clocks: Arc::clone(&self.clocks),
             leads: false,
+            has_declined_lead: false,
             pipelines,
             definition,
             id: listing.id,

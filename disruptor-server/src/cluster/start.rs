@@ -35,6 +35,7 @@ impl Cluster {
         let records = Record::read_all(data).map_err(|error| unreadable(data, error))?;
         let tombstones = Tombstones::read(data).map_err(|error| unreadable(data, error))?;
         let raft = raft::start(&mut settings, url, data).map_err(failed)?;
+        let clocks = Arc::new(super::clocks::Clocks::new(&raft));
         let cluster = Arc::new(Self {
             url: url.to_owned(),
             raft,
@@ -42,7 +43,7 @@ impl Cluster {
             pipelines,
             settings,
             disk: Arc::default(),
-            clocks: Arc::default(),
+            clocks,
             own_alerts: OnceLock::new(),
             replicas: Mutex::default(),
             tombstones: Mutex::new(tombstones),
@@ -127,7 +128,7 @@ impl Cluster {
             thread::sleep(INTERVAL);
         })?;
         self.repeat("cluster-clocks", |cluster| {
-            cluster.clocks.read(cluster);
+            cluster.clocks.read();
             thread::sleep(INTERVAL);
         })?;
         for host in self.pipelines.kinds().services.all() {

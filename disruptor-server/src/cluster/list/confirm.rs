@@ -11,6 +11,7 @@
 
 use std::sync::{Arc, Weak};
 
+use crate::cluster::clocks::{Verdict, WRONG_CLOCK};
 use crate::cluster::{Cluster, one_line};
 use crate::pipelines::Hosted;
 
@@ -37,6 +38,9 @@ impl Cluster {
         })?;
         if self.is_behind(name, &list) {
             return Err("this server hasn't applied the latest change of the pipeline yet".to_owned());
+        }
+        if self.clocks.complete_verdict() == Verdict::Wrong {
+            return Err(format!("this server may not lead: {WRONG_CLOCK}"));
         }
         // `is_behind` looks at the replica's record. A change updates that only after it has closed the
         // pipeline, so the record belongs to `opened_before` if that is still open.
