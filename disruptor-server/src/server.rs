@@ -212,11 +212,12 @@ impl Server {
     }
 
     /// Stops the server: it accepts no more connections, hands over the pipelines that it leads, completes
-    /// the requests in flight, ends all event streams, and lets each stage finish its current event.
+    /// the requests in flight, ends all event streams, and lets each stage finish its current event. Requests
+    /// get two thirds of `limit`, and then lose their connections.
     ///
     /// # Errors
-    /// Returns [`Error::Busy`] if that takes longer than `limit`. Every acknowledged event is on disk either
-    /// way.
+    /// Returns [`Error::Busy`] if a stage takes longer than `limit`. Every acknowledged event is on disk
+    /// either way.
     pub fn stop(mut self, limit: Duration) -> Result<(), Error> {
         self.running.take().map_or(Ok(()), |running| outside_runtime(|| running.stop(limit)))
     }
@@ -250,7 +251,7 @@ impl Running {
         const MAX_LIMIT: Duration = Duration::from_secs(u32::MAX as u64);
         let limit = limit.min(MAX_LIMIT);
         let deadline = Instant::now() + limit;
-        let Self { opener, monitoring, runtime, app, connections, traces, .. } = self;
+        let Self { opener, monitoring, runtime, app, mut connections, traces, .. } = self;
         // End the event streams, and make each connection close after its current request.
         app.stop();
         // The handover comes before every wait: nobody can reach this server any more, so its pipelines take
@@ -261,8 +262,14 @@ impl Running {
         drop(monitoring);
         app.observer.save_history();
         let time_left = || deadline.saturating_duration_since(Instant::now());
-        let have_requests_ended =
-            runtime.block_on(async { tokio::time::timeout(time_left(), connections).await.is_ok() });
+        // A client that stalls must neither use up the stages' time, nor make the stop a failure.
+        if runtime
+            .block_on(async { tokio::time::timeout(time_left() / 3 * 2, &mut connections).await })
+            .is_err()
+        {
+            connections.abort();
+            log(format_args!("closed the connections whose requests haven't ended"));
+        }
         // `opener` opens pipelines in the background. Stop it only now, because requests in flight may have
         // been waiting for all pipelines to open.
         drop(opener);
@@ -277,9 +284,6 @@ impl Running {
         runtime.shutdown_background();
         if !busy.is_empty() {
             return Err(Error::Busy(format!("these stages are still busy: {}", busy.join(", "))));
-        }
-        if !have_requests_ended {
-            return Err(Error::Busy("some requests haven't ended".to_owned()));
         }
         Ok(())
     }

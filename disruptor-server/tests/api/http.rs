@@ -142,6 +142,17 @@ fn a_stream_of_lines_is_told_what_is_stored_when_the_server_stops() {
 }
 
 #[test]
+fn a_client_that_stalls_does_not_make_a_stop_fail() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let mut stream = TcpStream::connect(server.address()).expect("connected");
+    let head = format!("POST {EVENTS} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99999\r\n");
+    write!(stream, "{head}Expect: 100-continue\r\n\r\n").expect("sent");
+    stream.read_exact(&mut [0; 12]).expect("the server waits for the body");
+    server.stop(Duration::from_secs(3)).expect("no stage is busy");
+}
+
+#[test]
 fn without_acknowledgements_the_status_tells_whether_all_lines_were_published() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());

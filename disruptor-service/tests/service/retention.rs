@@ -73,3 +73,12 @@ fn a_retention_by_size_frees_a_disk_that_is_full_already() {
         assert_eq!(ledger(&bank).balances[&2], 7);
     }
 }
+
+#[test]
+fn a_service_stops_on_a_full_disk_without_waiting_for_room() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 8 << 20) else { return };
+    let bank = bank().timeout(std::time::Duration::MAX).start(&disk.0).expect("started");
+    while call_often(&bank, &Command::Add(1, 1)) {}
+    testkit::within("the stop", move || bank.stop()).expect("no failure");
+}

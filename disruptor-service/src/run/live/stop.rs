@@ -169,7 +169,11 @@ impl<D: Declaration> Run<D> {
         // The collector runs only when a slot reaches it, so send a marker, which is an empty slot. The
         // collector clears `must_log_all_hashes` once it has logged them.
         self.handle.send_marker();
-        self.wait(deadline, FollowUps::Write, &|| !ports.must_log_all_hashes.get());
+        // A full disk takes no hashes. The record of the last answers stands in for them.
+        let log = self.log.clone();
+        self.wait(deadline, FollowUps::Write, &|| {
+            !ports.must_log_all_hashes.get() || log.unavailable().is_some()
+        });
     }
 
     /// Stops the run's threads, saves what its effects have done, and keeps its last status. Returns the
