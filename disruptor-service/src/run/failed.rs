@@ -21,6 +21,7 @@ use crate::base::status::Phase;
 use crate::base::sync::lock;
 use crate::calls::gate::RefusedInput;
 use crate::snapshot::NOTES;
+use crate::stored::builds::Builds;
 use crate::stored::decisions::Decisions;
 use crate::stored::entry::Entry;
 use crate::stored::manifest;
@@ -28,6 +29,10 @@ use crate::stored::source::Source;
 
 /// How often a failed replica checks whether the leader has recorded a decision.
 const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Says why a call isn't refused, and what the operator must check before a skip.
+const DISPUTED: &str = "; the last leader had another build or another `max_event`, so the call may have been \
+                        answered";
 
 /// What a run has started with.
 pub(super) struct Attempt {
@@ -80,23 +85,6 @@ pub(super) enum Next {
     Stop,
 }
 
-/// Whether the service may refuse a failed call, which skips the call without an operator.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Refusal {
-    /// It may refuse the call with this sequence.
-    Allowed(Sequence),
-    /// It may not, because another leader may have answered the call.
-    MaybeAnsweredElsewhere,
-    NotAllowed,
-}
-
-impl Refusal {
-    /// Returns the sequence of the call that may be refused.
-    fn call(self) -> Option<Sequence> {
-        if let Self::Allowed(sequence) = self { Some(sequence) } else { None }
-    }
-}
-
 /// Reports a failure, and waits until another run may succeed, or the service is told to stop. `attempt`
 /// describes the start of the failed run.
 pub(super) fn wait<D: Declaration>(
@@ -107,14 +95,17 @@ pub(super) fn wait<D: Declaration>(
     backoff: &mut Backoff,
 ) -> Next {
     let may_retry = may_pass_by_itself(shared, &failure);
-    // To refuse the failed call is to skip it without asking the operator.
-    let refusal = judge_refusal(shared, streams, &failure);
-    note_other_leader(refusal, &mut failure);
+    let refusable_call = refusable_call(shared, streams, &failure);
     let mut checked_end = None;
     let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
-    let call_to_refuse = refusal.call();
+    let reason = failure.reason.clone();
     loop {
+        // A standby's copy of the builds may be outdated, so read the role first.
+        let leads = shared.signals.leads.get();
+        let is_disputed = refusable_call.is_some() && !would_last_leader_fail(shared, streams);
+        let call_to_refuse = refusable_call.filter(|_| leads && !is_disputed);
+        failure.reason = format!("{reason}{}", if is_disputed { DISPUTED } else { "" });
         // Another build may lead, and answer the call later.
         let end = Some(streams.log.committed());
         if !failure.is_answered && std::mem::replace(&mut checked_end, end) != end {
@@ -216,38 +207,28 @@ fn interrupt_after_decision<D: Declaration>(
     }
 }
 
-/// Decides whether the service may refuse the failed call, that is, skip it without the operator. This is
-/// only for a client's call whose output can't be stored, with no sign that an earlier run has answered it.
-fn judge_refusal<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> Refusal {
-    let is_client_call_with_unstorable_output = failure.is_refusal;
-    let sequence = match failure.sequence {
-        Some(sequence) if is_client_call_with_unstorable_output => sequence,
-        _ => return Refusal::NotAllowed,
-    };
-    // Only this replica answers the calls from `sole_leader_from` on. With a quorum, another leader may have
-    // answered an earlier call.
-    let may_be_from_other_leader =
-        streams.log.has_quorum() && lock(&shared.current).sole_leader_from.is_none_or(|from| sequence < from);
-    if may_be_from_other_leader {
-        // With another build or other limits, that leader may have stored the output and answered the call.
-        // `is_handled` can't rule that out, because a leader's last answers leave no trace in the log.
-        return Refusal::MaybeAnsweredElsewhere;
-    }
-    // Refuse only if the stored data can be read, and shows no earlier handling of the call.
-    match checks::is_handled(shared, streams, sequence) {
-        Ok(false) => Refusal::Allowed(sequence),
-        Ok(true) | Err(_) => Refusal::NotAllowed,
-    }
+/// Returns the failed call if it is a client's call whose output can't be stored, and the stored data shows
+/// no earlier handling of it.
+fn refusable_call<D: Declaration>(
+    shared: &Shared<D>,
+    streams: &Streams,
+    failure: &Failure,
+) -> Option<Sequence> {
+    let sequence = failure.sequence.filter(|_| failure.is_refusal)?;
+    (checks::is_handled(shared, streams, sequence) == Ok(false)).then_some(sequence)
 }
 
-/// Adds to `failure` why its call isn't refused.
-fn note_other_leader(refusal: Refusal, failure: &mut Failure) {
-    // If another leader may have answered the call, only the operator can skip it. Say what to check first.
-    if refusal == Refusal::MaybeAnsweredElsewhere {
-        failure.reason += "; the call arrived before this server last became the leader, and may \
-                           have been answered, so first check that all servers have the same build and \
-                           the same `max_event`";
-    }
+/// Whether a call whose output this replica can't store has had no reply from another one.
+///
+/// A leader's last answers leave no trace in the log. But the last leader has replayed all earlier calls
+/// before it went live. So nobody has answered a call at which that leader would fail, too.
+fn would_last_leader_fail<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> bool {
+    let is_alike = |builds: Builds| {
+        // Without a leader, the log has the hashes of all answers.
+        builds.leader.is_none_or(|program| program == shared.build.program)
+            && builds.max_events == Some(streams.max_events())
+    };
+    !streams.log.has_quorum() || Builds::load(&streams.log).is_ok_and(is_alike)
 }
 
 /// An answered input can't be skipped, because its caller may rely on the reply.

@@ -67,6 +67,12 @@ pub(crate) struct Streams {
     pub(crate) outputs: Stream,
 }
 
+impl Streams {
+    pub(super) fn max_events(&self) -> [usize; 2] {
+        [self.log.max_event_bytes(), self.outputs.max_event_bytes()]
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Current {
     pub(crate) status: Status,
@@ -74,9 +80,8 @@ pub(crate) struct Current {
     pub(crate) run: Option<Arc<RunHandle>>,
     /// The manifest with which the latest run started.
     pub(crate) manifest: Option<Manifest>,
-    /// The end of the log when this replica went live as its leader. No other replica has answered a later
-    /// call.
-    pub(crate) sole_leader_from: Option<Sequence>,
+    /// Whether this replica has been the live leader since it was attached.
+    pub(crate) has_led: bool,
     /// The end of the last snapshot from which this standby has started again, to get the states of its
     /// leader.
     pub(crate) last_adopted_snapshot_end: Sequence,

@@ -30,7 +30,7 @@ const SKIP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The supervisor's thread. It returns once the service is told to stop.
 pub(crate) fn supervise<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams) {
     // This thread starts with each `attach`, and another replica may have led while the service was detached.
-    lock(&shared.current).sole_leader_from = None;
+    lock(&shared.current).has_led = false;
     lock(&shared.voters).told.clear();
     run_until_stopped(shared, streams);
     // If stages run in other processes, the last run may have left their shared-memory ring behind.

@@ -68,6 +68,9 @@ impl Build {
 pub(crate) struct Builds {
     /// The program of the last leader, unless the log is known to have the hashes of all its answers.
     pub(crate) leader: Option<u32>,
+    /// The `max_event` of the last leader's log and outputs.
+    #[serde(default)]
+    pub(crate) max_events: Option<[usize; 2]>,
     /// The last build whose id all voters have had.
     pub(crate) common: Option<Build>,
     /// `None` until a voter has told its build.

@@ -197,6 +197,19 @@ fn a_new_leader_never_refuses_a_call_that_the_former_one_may_have_answered() {
 }
 
 #[test]
+fn a_new_leader_refuses_a_call_that_the_former_one_has_not_refused_in_time() {
+    let pair = Pair::start([false; 2]);
+    pair.copy_note("builds");
+    let refused = pair.refuse();
+    pair.copy_entries(refused);
+    assert_eq!(pair.until_standby_fails("unlucky"), (FailureKind::Input, Some(refused)));
+    pair.standby.lead();
+    until("the new leader serves", || pair.standby.service.status().phase == Phase::Live);
+    assert_eq!(pair.standby.service.status().skips[0].sequence, refused);
+    pair.standby.service.detach();
+}
+
+#[test]
 fn a_caller_hears_of_no_refusal_that_the_standbys_may_lack() {
     let pair = Pair::start([false; 2]);
     let Node { service, log, .. } = &pair.leader;

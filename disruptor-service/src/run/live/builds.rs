@@ -11,6 +11,7 @@ use crate::base::failure::Failure;
 use crate::base::sync::lock;
 use crate::calls::gate::Readers;
 use crate::run::checks::{is_hashed, may_be_answered_elsewhere};
+use crate::run::shared::Streams;
 use crate::stored::answered::Answered;
 use crate::stored::builds::{Builds, NOTE};
 use crate::stored::entry::Entry;
@@ -68,6 +69,7 @@ impl<D: Declaration> Run<D> {
 
     fn with_news(&self, mut builds: Builds) -> Builds {
         let own = &self.shared.build;
+        let max_events = lock(&self.shared.current).streams.as_ref().map(Streams::max_events);
         let voters = &mut *lock(&self.shared.voters);
         voters.has_news = false;
         let mut told = std::mem::take(&mut voters.told);
@@ -79,6 +81,7 @@ impl<D: Declaration> Run<D> {
             builds.voters = voters.names.iter().map(|name| (name.clone(), known(name))).collect();
         }
         builds.leader = Some(own.program);
+        builds.max_events = max_events;
         let is_common = builds.voters.values().all(|build| build.as_ref().is_some_and(|it| it.id == own.id));
         if is_common || builds.common.is_none() {
             builds.common = Some(own.clone());

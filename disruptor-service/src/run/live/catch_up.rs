@@ -152,7 +152,7 @@ impl<D: Declaration> Run<D> {
         let end = self.log.next_sequence();
         self.check_history(end)?;
         self.record_manifest(end)?;
-        self.allow_own_entries(end);
+        self.allow_own_entries();
         self.save_new_states();
         // The log may end with entries that aren't calls. A marker (an empty slot) makes the effects run, so
         // that their positions move past those entries.
@@ -164,22 +164,19 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Lets the service write its own entries to the log, which ends at `end`, and marks the run as live.
-    fn allow_own_entries(&self, end: Sequence) {
+    /// Lets the service write its own entries to the log, and marks the run as live.
+    fn allow_own_entries(&self) {
         let ports = &self.handle.ports;
         // `connect` needs the due time of the first scheduled call. A stage in another process may have
         // scheduled that call, so first receive what those stages have sent.
         ports.receive_from_stage_processes();
-        if lock(&self.shared.current).sole_leader_from.is_none() {
+        if !std::mem::replace(&mut lock(&self.shared.current).has_led, true) {
             // Otherwise the clock has kept running, and may be ignoring a jump.
             self.log.steady_clock().restart(ports.time.get().cast_unsigned());
         }
         self.shared.gate.connect(&self.log, ports.first_scheduled_call_due());
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
-        // Record that only this replica answers the calls from `end` on. A value from an earlier run is still
-        // valid, because `supervise` clears the field whenever another replica may have led since.
-        lock(&self.shared.current).sole_leader_from.get_or_insert(end);
     }
 
     /// Begins the leader's work for the sessions, and starts to deliver the messages of the channels.
