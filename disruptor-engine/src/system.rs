@@ -17,6 +17,9 @@ const EAGAIN: i32 = 11;
 /// The error number that the OS returns when it can't create a memory mapping.
 const ENOMEM: i32 = 12;
 
+pub(crate) const DISK_IS_FULL: &str =
+    "the disk is full: free some space, or let consumers catch up so that retention can";
+
 /// The error number for a full disk.
 const ENOSPC: i32 = 28;
 
@@ -154,7 +157,7 @@ pub fn advice_for(message: &str) -> Option<String> {
     } else if has(ENOMEM) {
         Some(format!("the process is out of memory or of memory mappings: add memory, or {mappings}"))
     } else if has(ENOSPC) {
-        Some("the disk is full: free some space, or let consumers catch up so that retention can".to_owned())
+        Some(DISK_IS_FULL.to_owned())
     } else if has(EXDEV) {
         Some(
             "an overlay file system can't move a directory of a lower layer, such as a container's image: \

@@ -60,6 +60,9 @@ pub struct Journal {
     expiry: Option<Expiry>,
     /// The sequence of the event to which the last joined one is joined.
     joined_with: Sequence,
+    /// Whether retention has yet to look at the segment that the journal was opened with. That one may be
+    /// from before a size limit was lowered.
+    has_inherited_segment: bool,
     idle_expiry: Option<idle_expiry::IdleExpiry>,
     options: Options,
     /// `None` once the lock has moved to a [`Suspended`] journal.
@@ -192,16 +195,28 @@ impl Journal {
             return Ok(());
         }
         let events = self.writer.segment_events();
-        // Only a sealed segment can be removed. One that exceeds the limit would keep a full disk full.
+        let is_inherited = std::mem::take(&mut self.has_inherited_segment);
+        let keeps_disk_full = || {
+            events.end <= self.writer.shared().kept_from()
+                && SegmentFactory::new(&self.options, &self.directory, self.journal).is_disk_full()
+        };
+        // Only a sealed segment can be removed.
         let must_go = self.options.retention.is_exceeded_by(self.writer.segment_bytes())
-            && events.end <= self.writer.shared().kept_from()
-            && SegmentFactory::new(&self.options, &self.directory, self.journal).is_disk_full();
+            && (is_inherited || keeps_disk_full());
         let now = Now::read().latest();
         let last_written = self.expiry.as_mut().and_then(|it| it.is_due(events, now));
         let last_written = last_written.or(must_go.then_some(now));
         self.writer.expire(last_written).map_err(|error| self.fails(error))?;
         // The caller decides by what is expirable now.
         if self.options.defers_retention { self.writer.helper().wait() } else { Ok(()) }
+    }
+
+    /// Whether a replica, which [defers its retention](Options::defer_retention), should accept no new
+    /// events. It must still store those that are on their way, and the decision to remove old ones. So it
+    /// needs as much room again as it [leaves free](Options::leave_free), or a quarter of a small disk.
+    #[must_use]
+    pub fn is_disk_nearly_full(&self) -> bool {
+        SegmentFactory::new(&self.options, &self.directory, self.journal).lacks_headroom(0)
     }
 
     /// Says when the next event has happened, so that [`Retention::Age`] counts from then, and not from when it
@@ -507,6 +522,7 @@ impl Locked {
             shared_ring: None,
             expiry,
             joined_with: -1,
+            has_inherited_segment: true,
             idle_expiry: None,
             options,
             lock,

@@ -228,7 +228,9 @@ impl StreamCore {
     /// Whether the stream has a reason to stay active even without new events. `next` is its next sequence.
     fn has_work_ahead(&self, next: Sequence, activity: &Activity) -> bool {
         let has_unwritten_events = self.written() != next;
-        if has_unwritten_events || self.consumers.any_exceeds_max_lag(next) {
+        // Only the writer notices that the disk has room again.
+        let lacks_room = self.unwritten.as_ref().is_some_and(|unwritten| unwritten.lacks_room());
+        if has_unwritten_events || lacks_room || self.consumers.any_exceeds_max_lag(next) {
             return true;
         }
         // A publisher can ask retention to hold recent events for some time. Nothing would wake an idle

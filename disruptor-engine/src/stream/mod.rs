@@ -69,7 +69,7 @@ use write_ahead::Unwritten;
 use crate::id_index::IdIndex;
 use crate::lock::lock;
 use crate::registry::{ConsumerInfo, Consumers, Named};
-use crate::{Error, Options};
+use crate::{Error, Options, system};
 
 /// The subdirectory of a stream that holds its dead letters.
 pub(crate) const DEAD_LETTERS: &str = "dead";
@@ -384,8 +384,10 @@ impl Stream {
     /// normally or is closed.
     #[must_use]
     pub fn unavailable(&self) -> Option<String> {
+        let lacks_room = self.core.unwritten.as_ref().is_some_and(Unwritten::lacks_room);
         match &*self.core.state() {
             State::Unavailable(reason) => Some(reason.clone()),
+            State::Open(_) if lacks_room => Some(system::DISK_IS_FULL.to_owned()),
             _ => None,
         }
     }

@@ -143,7 +143,10 @@ impl StreamCore {
             Ok(journal) => journal,
             Err(error) => return ControlFlow::Continue(self.restart_recovery(epoch, &error)),
         };
-        if journal.needs_room() {
+        // A replica counts as having room while its journal is open. If it opened only to fail again, the
+        // leader would accept more events each time, until they left no room for the entry that frees some.
+        let waiting_bytes = self.unwritten.as_ref().map_or(0, Unwritten::bytes);
+        if journal.needs_room_for(waiting_bytes as u64) {
             return ControlFlow::Continue(Recovery::DiskFull(journal));
         }
         match self.resume_writing(journal, epoch) {

@@ -72,6 +72,8 @@ struct Inner {
     is_attached: bool,
     /// Whether a sync wakes the readers. Most have nothing to do before the commit.
     announces_syncs: bool,
+    /// See [`WriteAhead::lacks_room`].
+    lacks_room: bool,
 }
 
 /// Events that the log has taken together, and hasn't synced.
@@ -152,6 +154,7 @@ impl Unwritten {
             taker: None,
             is_attached: false,
             announces_syncs: false,
+            lacks_room: false,
         };
         Self { inner: Mutex::new(inner), committing: Mutex::new(()), changed: event_listener::Event::new() }
     }
@@ -190,6 +193,18 @@ impl Unwritten {
 
     pub(super) fn end(&self) -> Sequence {
         self.lock().end
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
+    pub(super) fn lacks_room(&self) -> bool {
+        self.lock().lacks_room
+    }
+
+    pub(super) fn set_lacks_room(&self, lacks_room: bool) {
+        self.lock().lacks_room = lacks_room;
     }
 
     pub(super) fn released(&self) -> Sequence {
@@ -582,10 +597,17 @@ impl WriteAhead {
         self.unwritten().set_checked(events);
     }
 
+    /// Whether the disk is so full that the log should get no new events. The journal still takes the
+    /// committed ones, because the log can free their copies only then.
+    #[must_use]
+    pub fn lacks_room(&self) -> bool {
+        self.unwritten().lacks_room()
+    }
+
     /// Returns the size of the events that only the log has.
     #[must_use]
     pub fn unwritten_bytes(&self) -> usize {
-        self.unwritten().lock().bytes
+        self.unwritten().bytes()
     }
 
     /// Waits until the journal has synced the events below `end`, which must be committed. Returns false if

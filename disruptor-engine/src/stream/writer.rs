@@ -36,6 +36,9 @@ use crate::memory::{Reservation, Use};
 /// How often a size limit is checked while no segment fills up, because consumers may have advanced.
 const SIZE_RETENTION_PERIOD: Duration = Duration::from_secs(1);
 
+/// How often a replica whose disk is nearly full checks whether it has room again.
+const ROOM_CHECK_PERIOD: Duration = Duration::from_millis(250);
+
 const MIN_RETENTION_PERIOD: Duration = Duration::from_millis(20);
 const MAX_RETENTION_PERIOD: Duration = Duration::from_secs(60);
 
@@ -143,7 +146,10 @@ impl StreamCore {
         let create = |first_sequence| Queue::new(epoch, first_sequence, self.options.ring);
         let queue = match &self.unwritten {
             // The write-ahead log can be ahead of the journal, so the queue begins where that log ends.
-            Some(unwritten) => unwritten.open_queue(create),
+            Some(unwritten) => {
+                unwritten.set_lacks_room(journal.is_disk_nearly_full());
+                unwritten.open_queue(create)
+            }
             None => create(journal.next_sequence()),
         };
         // The memory of the queue and the journal counts against the budget as long as the writer exists.
@@ -367,10 +373,15 @@ impl Writer {
     /// if the stream has ended.
     fn write_committed(&mut self, unwritten: &Unwritten, deadline: Option<Instant>) -> Result<Taken, String> {
         let mut batches = Vec::new();
+        let room_check_at = unwritten.lacks_room().then(|| Instant::now() + ROOM_CHECK_PERIOD);
+        let deadline = deadline.into_iter().chain(room_check_at).min();
         let taken = unwritten.take_committed(&self.core, &mut batches, deadline);
-        let Some(last_batch) = batches.last() else { return Ok(taken) };
-        let end = last_batch.end();
-        self.append_committed(&batches, end)?;
+        let end = batches.last().map(|last| last.end());
+        if let Some(end) = end {
+            self.append_committed(&batches, end)?;
+        }
+        unwritten.set_lacks_room(self.journal.is_disk_nearly_full());
+        let Some(end) = end else { return Ok(taken) };
         // Keep the batches in the window, the cache that live consumers read.
         if self.core.has_live_consumers() {
             for batch in batches {

@@ -189,6 +189,12 @@ impl Suspended {
     /// events, and [`Journal::apply_retention`] couldn't remove the current segment either.
     #[must_use]
     pub fn needs_room(&self) -> bool {
+        self.needs_room_for(0)
+    }
+
+    /// Like [`needs_room`](Self::needs_room), while events of this size wait to be written.
+    #[must_use]
+    pub fn needs_room_for(&self, waiting_bytes: u64) -> bool {
         // `reopen` reports why the directory can't be opened.
         let Ok(directory) = Directory::open(&self.path) else { return false };
         let Locked { options, journal, shared, start, expiry, .. } = &self.locked;
@@ -201,8 +207,8 @@ impl Suspended {
         let is_removable = is_surplus && self.full.is_empty() && events.end <= shared.kept_from();
         let can_roll =
             has_next || directory.space().is_none_or(|(free, _)| free >= Options::SMALLEST_SEGMENT);
-        !(is_removable && can_roll
-            || factory.has_room(self.current.needed_bytes(start.at, has_next, &factory)))
+        let needed_bytes = self.current.needed_bytes(start.at + waiting_bytes, has_next, &factory);
+        !(is_removable && can_roll || factory.has_room(needed_bytes))
     }
 
     /// Releases the lock, so that the journal has no open file. Use this if another lock protects the

@@ -50,7 +50,7 @@ impl ClosedSegment {
 
     /// Returns how many bytes the disk must have free for a writer at this offset to make progress.
     pub(crate) fn needed_bytes(self, at: u64, has_next: bool, factory: &SegmentFactory) -> u64 {
-        if self.filled.saturating_sub(at) >= factory.piece {
+        let for_next_piece = if self.filled.saturating_sub(at) >= factory.piece {
             0
         } else if self.filled < self.size {
             factory.piece.min(self.size - self.filled)
@@ -58,7 +58,8 @@ impl ClosedSegment {
             0
         } else {
             factory.piece.min(factory.size_after(self.size))
-        }
+        };
+        at.saturating_sub(self.filled) + for_next_piece
     }
 
     pub(crate) fn open(self, factory: &SegmentFactory) -> Result<Segment, Error> {
@@ -168,6 +169,8 @@ pub(crate) struct SegmentFactory {
     retention: Retention,
     /// See [`Options::leave_free`].
     leave_free: u64,
+    /// See [`Journal::is_disk_nearly_full`](crate::Journal::is_disk_nearly_full).
+    headroom: u64,
     uses_half_of_reserve: bool,
     /// How many bytes are zeroed at a time.
     pub(super) piece: u64,
@@ -194,6 +197,7 @@ impl SegmentFactory {
             usual: options.retention.segment_bytes(0).min(options.segment_size),
             retention: options.retention,
             leave_free: options.leave_free,
+            headroom: if options.defers_retention { options.leave_free } else { 0 },
             uses_half_of_reserve: options.uses_half_of_reserve,
             // Direct writes and zero-filled segments only help when every batch is synced.
             filled: options.sync != SyncPolicy::None,
@@ -221,9 +225,15 @@ impl SegmentFactory {
         bytes == 0 || self.directory.space().is_none_or(is_enough)
     }
 
+    /// Whether this many bytes would reach into the headroom.
+    pub(crate) fn lacks_headroom(&self, bytes: u64) -> bool {
+        let headroom = self.directory.space().map_or(0, |(_, size)| self.headroom.min(size / 4));
+        !self.has_room(bytes + headroom)
+    }
+
     /// Whether the disk has no room for another segment of the usual size.
     pub(crate) fn is_disk_full(&self) -> bool {
-        !self.has_room(self.usual)
+        self.lacks_headroom(self.usual)
     }
 
     /// Fails like a full disk if this many bytes would use the space that should stay free.
@@ -258,13 +268,13 @@ impl SegmentFactory {
         draft.finish(self)
     }
 
-    /// Opens the segment that an earlier writer has prepared, unless it exceeds the current maximum size.
+    /// Opens the segment that an earlier writer has prepared, unless it exceeds the current limits.
     pub(crate) fn prepared(
         &self,
         path: &Entry,
         head: &segment::SegmentHead,
     ) -> Result<Option<Segment>, Error> {
-        (head.size <= self.largest)
+        (head.size <= self.largest && !self.retention.is_exceeded_by(head.size))
             .then(|| Segment::open_filled(path, head, segment::HEAD, self.direct))
             .transpose()
     }

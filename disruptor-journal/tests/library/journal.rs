@@ -416,3 +416,24 @@ fn joined_events_share_a_frame_even_beyond_the_segment_size() {
     assert!(!frames.contains(&(1002..1020)), "later frames have the usual size");
     assert_eq!(read(scratch.path()).expect("whole"), events(0..1020));
 }
+
+#[test]
+fn a_lowered_size_limit_does_not_wait_for_the_large_segments_to_fill() {
+    const LIMIT: u64 = 2 << 20;
+    let scratch = common::scratch();
+    let options = || Options::new().sync(SyncPolicy::None);
+    let mut journal = options().open(scratch.path()).expect("opened");
+    // These reach only just into the segment of 16 MiB.
+    let before = (17 << 20) / common::large::LARGE as i64;
+    common::large::append(&mut journal, before).expect("appended");
+    journal.close().expect("closed");
+
+    let mut journal = options().retention(Retention::Size(LIMIT)).open(scratch.path()).expect("opened");
+    journal.apply_retention().expect("applied");
+    let after = before + 3 * LIMIT as i64 / common::large::LARGE as i64;
+    common::large::append(&mut journal, after).expect("appended");
+    journal.close().expect("closed");
+    let files = fs::read_dir(scratch.path()).expect("listed");
+    let bytes: u64 = files.map(|file| file.expect("there").metadata().expect("there").len()).sum();
+    assert!(bytes < 4 * LIMIT, "{bytes}");
+}

@@ -389,7 +389,10 @@ impl Shared {
         wal.allow_removal_before(first_needed);
         // That only allows the removal, and a log with few writes may keep the records for a long time. But
         // they contain copies of events. So if retention limits the age of events, erase the records too.
-        if let Some(age) = self.stream.retention_age() {
+        // A full disk needs their space at once.
+        if let Some(age) =
+            self.stream.lacks_room().then_some(std::time::Duration::ZERO).or(self.stream.retention_age())
+        {
             wal.erase_if_due(first_needed, age)?;
         }
         Ok(())

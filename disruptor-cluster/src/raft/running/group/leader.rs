@@ -164,10 +164,14 @@ impl Replica {
         }
     }
 
-    /// Returns a reason to refuse new events, if full disks leave no majority of the voters with room.
+    /// Returns a reason to refuse new events, if full disks leave this leader, or a majority of the voters,
+    /// without room.
     ///
     /// Only events are refused. The consumers' progress still commits, so that retention can make room.
     fn lack_of_room(&self, members: &Members) -> Option<String> {
+        if self.machine.stream.lacks_room() {
+            return Some(format!("the disk of `{}` is full", self.endpoint.settings.node));
+        }
         let followers = self.watchers.borrow();
         // The majority check below counts an absent follower as having no room. Absence alone is no reason to
         // refuse events, so first check that some disk is really full.
