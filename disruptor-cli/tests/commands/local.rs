@@ -47,7 +47,7 @@ fn run_passes_the_standard_input_through_the_stages() {
         let orders = "{\"quantity\":5,\"card\":1}\n{\"quantity\":0}\n{\"quantity\":7}";
         let passed = (0, "{\"quantity\":5}\n{\"quantity\":7}\n".to_owned(), String::new());
         assert_eq!(run(&[], orders.as_bytes()), passed);
-        let array = format!("[{}]", orders.replace('\n', ","));
+        let array = format!("\u{feff}[{}]", orders.replace('\n', ","));
         let utf16: Vec<u8> = array.encode_utf16().flat_map(u16::to_le_bytes).collect();
         assert_eq!(run(&[], &utf16), passed);
         assert_eq!(run(&["--after", "check"], orders.as_bytes()).1.lines().next(), orders.lines().next());

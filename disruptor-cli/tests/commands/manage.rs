@@ -70,26 +70,28 @@ fn tables_and_other_files_become_the_same_events_however_they_were_saved() {
     let table = "side;quantity;price\r\nsell;5;1.5\r\nbuy;7;\r\n";
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
     let forms: [(&str, Vec<u8>); 6] = [
-        ("semicolons", table.into()),
-        ("commas", table.replace(';', ",").into()),
-        ("tabs-utf16", utf16(&format!("\u{feff}{}", table.replace(';', "\t")))),
-        ("mark", format!("\u{feff}{table}").into()),
+        ("semicolons.csv", table.into()),
+        ("commas.csv", table.replace(';', ",").into()),
+        ("tabs-utf16.tsv", utf16(&format!("\u{feff}{}", table.replace(';', "\t")))),
+        ("mark.CSV", format!("\u{feff}{table}").into()),
         ("lines", format!("{}\r\n{}", EVENTS[0], EVENTS[1]).into()),
-        ("utf16-without-mark", utf16(&format!("[{},\n{}]", EVENTS[0], EVENTS[1]))),
+        ("array-utf16", utf16(&format!("\u{feff}[{},\n{}]", EVENTS[0], EVENTS[1]))),
     ];
-    for (name, bytes) in forms {
+    for (file_name, bytes) in forms {
+        let name = file_name.split('.').next().expect("a stem");
         server.run(&["pipeline", "create", name]);
-        let file = server.directory.path().join(name);
+        let file = server.directory.path().join(file_name);
         fs::write(&file, bytes).expect("written");
         server.run(&["event", "batch", name, file.to_str().expect("UTF-8")]);
         assert_eq!(server.data(name), EVENTS, "{name}");
     }
-    let refused = server.feed(&["event", "batch", "orders", "-"], b"side;price\nsell;1,500\n");
+    let piped = ["event", "batch", "orders", "-", "--format", "csv"];
+    let refused = server.feed(&piped, b"side;price\nsell;1,500\n");
     assert!(
         refused.status.code() == Some(2) && errors(&refused).contains("line 2: column `price`: `1,500`"),
         "{refused:?}"
     );
-    let latin = server.feed(&["event", "batch", "orders", "-"], b"side;price\nZ\xfcrich;1\n");
+    let latin = server.feed(&piped, b"side;price\nZ\xfcrich;1\n");
     assert!(latin.status.code() == Some(2) && errors(&latin).contains("UTF-8"), "{latin:?}");
 }
 

@@ -1,19 +1,13 @@
 //! Decodes text files as editors save them: with a byte order mark, in UTF-16, or with any style of line
 //! ending.
 
-use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{Encoding, UTF_8};
 
 use super::{ConfigError, Problem};
 
 /// Decodes the bytes, and normalizes line endings to `\n`.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
-    let (encoding, bom_bytes) = match bytes {
-        // Detect UTF-16 without a byte order mark (BOM). A configuration begins with an ASCII character,
-        // which UTF-16 pads with a zero byte.
-        [1..=255, 0, ..] => (UTF_16LE, 0),
-        [0, 1..=255, ..] => (UTF_16BE, 0),
-        _ => Encoding::for_bom(bytes).unwrap_or((UTF_8, 0)),
-    };
+    let (encoding, bom_bytes) = Encoding::for_bom(bytes).unwrap_or((UTF_8, 0));
     let after_bom = &bytes[bom_bytes..];
     let Some(decoded) = encoding.decode_without_bom_handling_and_without_replacement(after_bom) else {
         let problem = encoding_problem(after_bom, encoding);
@@ -129,8 +123,6 @@ mod tests {
             with_mark(b"\xEF\xBB\xBF", text.into()),
             with_mark(b"\xFF\xFE", utf16(u16::to_le_bytes)),
             with_mark(b"\xFE\xFF", utf16(u16::to_be_bytes)),
-            utf16(u16::to_le_bytes),
-            utf16(u16::to_be_bytes),
             text.replace('\n', "\r\n").into(),
             text.replace('\n', "\r").into(),
         ] {

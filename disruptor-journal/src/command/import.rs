@@ -13,27 +13,14 @@ use crate::options::Options;
 /// The number of events that are written together.
 const BATCH_EVENTS: u64 = 1_024;
 
-/// Returns the text as UTF-8 without a byte order mark, whether the file is UTF-8 or UTF-16.
-///
-/// # Errors
-/// Returns the error of the first read.
-pub fn decoded<R: Read>(file: R) -> io::Result<impl Read + use<R>> {
-    let mut file = BufReader::with_capacity(1 << 16, file);
-    // Without a byte order mark, detect the encoding from the first character, which is ASCII in every
-    // supported file.
-    let encoding = match file.fill_buf()? {
-        [first, 0, ..] if *first != 0 => Some(encoding_rs::UTF_16LE),
-        [0, second, ..] if *second != 0 => Some(encoding_rs::UTF_16BE),
-        _ => None,
-    };
-    let mut decoder = encoding_rs_io::DecodeReaderBytesBuilder::new();
-    decoder.encoding(encoding).utf8_passthru(true).strip_bom(true).bom_override(true);
-    Ok(decoder.build(file))
+/// Returns the text as UTF-8. A byte order mark may say that it is UTF-16.
+fn decoded<R: Read>(file: R) -> impl Read + use<R> {
+    encoding_rs_io::DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(file)
 }
 
 /// Adds the events of an export. Returns how many were added, and how many the journal already had.
 pub(super) fn import(directory: &Path, file: impl Read) -> io::Result<(u64, u64)> {
-    let mut lines = BufReader::with_capacity(1 << 20, decoded(file)?);
+    let mut lines = BufReader::with_capacity(1 << 20, decoded(file));
     let mut journal: Option<Journal> = None;
     // Hold back each event until the next line is read, to know whether it is the last event.
     let mut last: Option<Vec<u8>> = None;
@@ -141,10 +128,9 @@ mod tests {
     fn files_in_other_encodings_are_imported_alike() {
         let scratch = tempfile::tempdir().expect("a directory");
         let text = "{\"sequence\":3,\"hex\":\"00\"}\r\n{\"sequence\":4,\"hex\":\"01\"}\r\n";
-        let utf16 = |mark: &str| -> Vec<u8> {
-            format!("{mark}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect()
-        };
-        let forms = [text.into(), format!("\u{feff}{text}").into_bytes(), utf16("\u{feff}"), utf16("")];
+        let marked = format!("\u{feff}{text}");
+        let forms =
+            [text.into(), marked.encode_utf16().flat_map(u16::to_le_bytes).collect(), marked.into_bytes()];
         for (number, bytes) in forms.iter().enumerate() {
             let added = import(&scratch.path().join(number.to_string()), &bytes[..]).expect("imported");
             assert_eq!(added, (2, 0), "form {number}");

@@ -12,8 +12,6 @@ use clap::Subcommand;
 use disruptor_runtime::Sequence;
 use indicatif::{ProgressBar, ProgressStyle};
 
-pub use import::decoded;
-
 use crate::error::{Damage, Error};
 use crate::follow::Follow;
 use crate::tools::{self, Format, Salvage, Truncation};

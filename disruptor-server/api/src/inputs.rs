@@ -50,7 +50,7 @@ pub enum Form {
     Text,
 }
 
-/// CSV settings that override automatic detection.
+/// How to read CSV.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -60,11 +60,11 @@ pub struct CsvOptions {
     /// The separator, such as `;` or `tab`. The default is detected from the header.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub separator: Option<String>,
-    /// The decimal mark. The default is detected from the numbers.
+    /// The decimal mark. A number such as `1.200` or `1,200` needs it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub decimal: Option<DecimalMark>,
-    /// The column types by name; `*` stands for all other columns. The default is inferred from each column's
-    /// first value.
+    /// The column types by name; `*` stands for all other columns. By default, plain numbers are numbers,
+    /// and a column may not mix them with strings.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub types: BTreeMap<String, ColumnType>,
 }

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use encoding_rs::{DecoderResult, Encoding, UTF_8, UTF_16BE, UTF_16LE};
+use encoding_rs::{DecoderResult, Encoding, UTF_8};
 
 use crate::compression::container;
 use crate::error::{Error, ErrorKind};
@@ -81,20 +81,13 @@ fn sniff(head: &[u8]) -> Result<(&'static Encoding, usize), Error> {
         let error = Error::new(ErrorKind::Encoding, format!("this is {name} data"));
         return Err(error.help("decompress it, or export it as JSON or CSV"));
     }
-    match head {
-        [0xFF, 0xFE, 0, 0, ..] | [0, 0, 0xFE, 0xFF, ..] => {
-            Err(Error::new(ErrorKind::Encoding, "the text is in UTF-32").help("save it as UTF-8"))
-        }
-        // In UTF-16, the `{` or `[` after the byte order mark would be paired with a zero byte. Here the zero
-        // bytes have been stripped.
-        [0xFF, 0xFE, b'{' | b'[', 1..=255, ..] | [0xFE, 0xFF, b'{' | b'[', 1..=255, ..] => {
-            let error = Error::invalid("the text starts like UTF-16, but its zero bytes are missing");
-            Err(error.help("`curl --data` removes them: use `curl --data-binary @FILE`"))
-        }
-        [1..=255, 0, ..] => Ok((UTF_16LE, 0)),
-        [0, 1..=255, ..] => Ok((UTF_16BE, 0)),
-        _ => Ok(Encoding::for_bom(head).unwrap_or((UTF_8, 0))),
+    // Without this, the lines of UTF-16 would pass for UTF-8, with a zero in every other byte.
+    if matches!(head, [1..=255, 0, ..] | [0, 1..=255, ..]) {
+        let error =
+            Error::new(ErrorKind::Encoding, "the text has zero bytes, like UTF-16 without a byte order mark");
+        return Err(error.help("save it as UTF-8"));
     }
+    Ok(Encoding::for_bom(head).unwrap_or((UTF_8, 0)))
 }
 
 fn from_utf16(decoder: &mut encoding_rs::Decoder, chunk: &[u8], is_last: bool) -> (Bytes, Option<Error>) {

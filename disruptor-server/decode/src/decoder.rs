@@ -8,7 +8,7 @@ use crate::error::{Error, ErrorKind, Location};
 use crate::events::Events;
 use crate::lines::{End, Lines, is_closed};
 use crate::options::{Format, Options, Schema};
-use crate::table::{BATCH_FACTOR, Table, looks_like_header};
+use crate::table::{BATCH_FACTOR, Table};
 use crate::values::{Values, is_unfinished};
 
 /// The maximum number of bytes of the first line that are used to detect the format. The line can be very
@@ -55,7 +55,7 @@ impl Decoder {
             Format::Ndjson => Layout::Lines(Lines::new(true, 0)),
             Format::Text => Layout::Lines(Lines::new(false, 0)),
             Format::Csv => Layout::Table(Box::new(Table::new(options.csv.clone(), 0))),
-            Format::Json | Format::JsonOrNdjson | Format::NdjsonFile | Format::Detect => Layout::Unknown(0),
+            Format::Json | Format::JsonOrNdjson | Format::NdjsonFile => Layout::Unknown(0),
         };
         Self {
             options,
@@ -124,7 +124,7 @@ impl Decoder {
         }
     }
 
-    /// Returns the CSV schema that has been inferred so far.
+    /// Returns the CSV schema, as far as it is known.
     #[must_use]
     pub fn schema(&self) -> Option<Schema> {
         if let Layout::Table(table) = &self.layout { table.schema() } else { None }
@@ -210,8 +210,6 @@ impl Decoder {
             || is_unfinished && !is_cut && (is_array || line.starts_with(b"{"))
         {
             Layout::Values(Values::new(is_array, lines_before))
-        } else if self.options.format == Format::Detect && looks_like_header(line) {
-            Layout::Table(Box::new(Table::new(self.options.csv.clone(), lines_before)))
         } else {
             Layout::Lines(Lines::new(true, lines_before))
         };

@@ -108,7 +108,7 @@ impl Error {
         let text = error.to_string();
         let cause = text.split(" at line ").next().unwrap_or(&text);
         Self::new(ErrorKind::NotJson, format!("line {line}, column {column}: this isn't JSON: {cause}"))
-            .help("an event is a JSON value; send other data as application/octet-stream")
+            .help("an event is a JSON value; send other data with its content type, such as text/plain")
     }
 }
 

@@ -43,13 +43,13 @@ impl Events {
         Self::new(text, ranges, true)
     }
 
-    /// Finds the events in a complete request: a JSON value, an array of events, or several values. With
-    /// `takes_text`, a body that doesn't look like JSON is one event.
+    /// Finds the events in a complete request: a JSON value, an array of events, or several values. `is_untyped`
+    /// says that the request has no content type of its own, as with `curl --data`.
     ///
     /// # Errors
     /// Returns the first [`Error`] in the request.
-    pub fn find(body: Bytes, takes_text: bool) -> Result<Self, Error> {
-        Self::find_at_most(body, takes_text, usize::MAX)
+    pub fn find(body: Bytes, is_untyped: bool) -> Result<Self, Error> {
+        Self::find_at_most(body, is_untyped, usize::MAX)
     }
 
     /// Like [`find`](Self::find), but limits the number of events. Use this to bound memory: the index entry
@@ -57,7 +57,7 @@ impl Events {
     ///
     /// # Errors
     /// Fails like [`find`](Self::find), or with [`ErrorKind::TooLarge`] if there are more than `max_events`.
-    pub fn find_at_most(body: Bytes, takes_text: bool, max_events: usize) -> Result<Self, Error> {
+    pub fn find_at_most(body: Bytes, is_untyped: bool, max_events: usize) -> Result<Self, Error> {
         let check_count = |count: usize| {
             if count <= max_events {
                 return Ok(());
@@ -86,16 +86,10 @@ impl Events {
             check_count(ranges.len())?;
             return Ok(Self::json(text, ranges));
         }
-        let mut ranges = match find_values(json, max_events) {
-            Ok(ranges) => check_count(ranges.len()).map(|()| ranges)?,
-            Err(_) if takes_text && !event.starts_with(['{', '[', '"']) => {
-                let hint = "this isn't JSON, so the event is stored as text";
-                return Ok(Self { hint: Some(hint), ..Self::one(text) });
-            }
-            Err(error) => return Err(Error::not_json(&error, start)),
-        };
+        let mut ranges = find_values(json, max_events).map_err(|error| Error::not_json(&error, start))?;
+        check_count(ranges.len())?;
         let stripped = "`curl --data` removed the line breaks: use `curl --data-binary @FILE` to keep them";
-        let hint = (takes_text && ranges.len() > 1 && !json.contains(['\n', '\r'])).then_some(stripped);
+        let hint = (is_untyped && ranges.len() > 1 && !json.contains(['\n', '\r'])).then_some(stripped);
         if ranges.is_empty() {
             return Err(Error::no_event());
         }

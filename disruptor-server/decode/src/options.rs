@@ -23,8 +23,6 @@ pub enum Format {
     Csv,
     /// Each line is an event, whatever it contains.
     Text,
-    /// `Csv` if the first line looks like a header, otherwise `JsonOrNdjson`.
-    Detect,
 }
 
 impl Format {
@@ -66,7 +64,7 @@ impl Options {
     }
 }
 
-/// Overrides for what is otherwise detected from the CSV data.
+/// What the cells of a CSV table don't say by themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CsvOptions {
     pub(crate) separator: Option<u8>,
@@ -74,14 +72,16 @@ pub struct CsvOptions {
     pub(crate) types: BTreeMap<String, ColumnType>,
     pub(crate) syntax: Syntax,
     pub(crate) predecessor: Option<Schema>,
+    pub(crate) stored: Option<Schema>,
 }
 
-/// What was inferred from a CSV table: its column names, types, separator and decimal mark.
+/// What is known of a CSV table: its column names, types, separator and decimal mark.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schema {
     pub(crate) columns: Vec<(String, Option<ColumnType>)>,
     pub(crate) separator: Option<u8>,
     pub(crate) mark: Option<DecimalMark>,
+    /// Only releases up to c84ff104 set this. They inferred types and marks that the cells alone don't give.
     pub(crate) quotes_all: Option<bool>,
 }
 
@@ -143,6 +143,12 @@ impl CsvOptions {
         self.predecessor = Some(schema);
     }
 
+    /// Sets the schema with which the first rows of this same table were published, so that it gives the same
+    /// events again.
+    pub fn set_stored(&mut self, schema: Schema) {
+        self.stored = Some(schema);
+    }
+
     /// Sets the decimal mark.
     pub fn set_decimal(&mut self, mark: DecimalMark) {
         self.decimal = Some(mark);
@@ -184,6 +190,16 @@ pub enum ColumnType {
     Number,
     /// `true` and `false`.
     Boolean,
+}
+
+impl ColumnType {
+    pub(crate) fn described(self) -> &'static str {
+        match self {
+            Self::String => "a string",
+            Self::Number => "a number",
+            Self::Boolean => "a boolean",
+        }
+    }
 }
 
 impl FromStr for ColumnType {

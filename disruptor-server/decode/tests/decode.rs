@@ -35,7 +35,7 @@ fn check_with(options: &Options, text: &str, expected: &[&str]) {
     let marked = format!("\u{FEFF}{text}");
     let little = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let big = |text: &str| text.encode_utf16().flat_map(u16::to_be_bytes).collect();
-    for bytes in [text.into(), little(text), big(text), little(&marked), big(&marked), marked.into_bytes()] {
+    for bytes in [text.into(), little(&marked), big(&marked), marked.into_bytes()] {
         for size in [1, 2, 3, 7, usize::MAX] {
             assert_eq!(in_chunks(&bytes, size, options), found, "{bytes:?} in chunks of {size}");
         }
@@ -71,7 +71,7 @@ fn lines_arrays_and_values_are_the_same_events() {
         "[{\"a\":1}]\n[{\"a\":\"ü😀\"}]\n",
         "[\r\n{\"a\":1}\r\n,\r\n{\"a\":\"ü😀\"}\r\n]\r\n",
     ] {
-        for format in [Format::Json, Format::JsonOrNdjson, Format::Detect] {
+        for format in [Format::Json, Format::JsonOrNdjson] {
             check(format, text, &["{\"a\":1}", "{\"a\":\"ü😀\"}"]);
         }
     }
@@ -121,8 +121,7 @@ fn errors_have_their_location_and_decoding_continues_after_them() {
 #[test]
 fn other_encodings_are_refused_with_their_name() {
     for (bytes, cause) in [
-        (&b"\xFF\xFE{\"a\":1}"[..], "--data-binary"),
-        (b"\xFF\xFE\0\0{\0\0\0", "UTF-32"),
+        (&b"{\0}\0"[..], "without a byte order mark"),
         (b"\xFF\xFE{\0\0\xD8}\0", "UTF-16, but isn't"),
         (b"\x1f\x8b\x08\0\0", "gzip"),
         (b"PK\x03\x04\x14", "xlsx"),
@@ -135,7 +134,7 @@ fn other_encodings_are_refused_with_their_name() {
 }
 
 #[test]
-fn whole_request_is_a_value_an_array_several_values_or_a_text() {
+fn whole_request_is_a_value_an_array_or_several_values() {
     let find = |text: &'static str| Events::find(text.into(), true);
     for text in ["[{\"a\":1}, 2]\n", "{\"a\":1}\r\n\r\n2\r\n", "\u{FEFF}{\"a\":1}\r2", "{\"a\":1}2"] {
         assert!(find(text).expect(text).iter().eq([&b"{\"a\":1}"[..], b"2"]), "{text}");
@@ -143,7 +142,7 @@ fn whole_request_is_a_value_an_array_several_values_or_a_text() {
     assert!(find("{}{}").expect("two").hint.expect("a hint").contains("--data-binary"));
     assert_eq!(find("{}\n{}").expect("two").hint, None);
     assert!(find("{\n\"a\": 1\r\n}").expect("one").iter().eq([b"{ \"a\": 1  }"]));
-    assert!(find("sell 5").expect("a text").parts(1).all(|part| !part.is_json()));
+    assert!(find("// Monday\n{}\n").expect_err("no JSON").text.starts_with("line 1, column 1"));
     assert!(find("{\"a\":1}\n{\"a\":}").expect_err("invalid").text.starts_with("line 2, column 6"));
 }
 
@@ -190,56 +189,74 @@ fn rows_are_the_same_objects_however_the_table_is_saved() {
         "side,price\nsell,1.5\n\u{FEFF}side,price\n\"a, \"\"b\"\"\",\n",
     ] {
         check(Format::Csv, text, &expected);
-        check(Format::Detect, text, &expected);
     }
-    check(Format::Detect, "email\na@example.com\n", &[r#"{"email":"a@example.com"}"#]);
+    check(Format::Csv, "email\na@example.com\n", &[r#"{"email":"a@example.com"}"#]);
     check(Format::Csv, "a\n\"\"\n\n2\n", &[r#"{"a":null}"#, r#"{"a":2}"#]);
-    check(Format::Csv, "sep=;\na;2026\nsep=;\na;2026\n1;2\n", &[r#"{"a":1,"2026":2}"#]);
-    check(Format::Detect, ",a\n0,1\n", &[r#"{"index":0,"a":1}"#]);
+    check(Format::Csv, "sep=;\na;b,c\nsep=;\na;b,c\n1;2\n", &[r#"{"a":1,"b,c":2}"#]);
+    check(Format::Csv, ",a\n0,1\n", &[r#"{"index":0,"a":1}"#]);
     check(Format::Csv, "\"a,\nb\";c\n\"x\r\ny\";2\n", &[r#"{"a,\nb":"x\r\ny","c":2}"#]);
-    check(Format::Detect, "hello world\n", &["!line 1, column 1: this isn't JSON"]);
+    check(Format::JsonOrNdjson, "side,price\n", &["!line 1, column 1: this isn't JSON"]);
 }
 
 #[test]
-fn first_value_decides_the_type_of_a_column() {
-    let numbers = ["", "5", "-0.25", "1.25E+01", "1e-05", ".5", "+4", "0.30000000000000004", "\"7\""];
-    check_column(',', &numbers, &["null", "5", "-0.25", "1.25E+01", "1e-05", "0.5", "4", numbers[7], "7"]);
-    check_column(',', &["False", "TRUE", "1"], &["false", "true", "!line 4: column `v`: `1` isn't `true`"]);
-    for code in ["12E3", "007", "4111111111111111", "+4930123456", "10.100.200.123", "1.2.3", "2026-01-02"] {
-        let string = format!("\"{code}\"");
-        check_column(';', &[code, "5", "true"], &[&string, "\"5\"", "\"true\""]);
-    }
-    check_column(',', &["\"12345\"", "01234"], &["\"12345\"", "\"01234\""]);
-    let refused = "!line 3: column `v`: `01234` isn't a plain number, unlike the earlier values in this \
-                   column; correct the value, or add `csv: {types: {v: string}}`";
+fn only_a_plain_number_becomes_a_number() {
+    let numbers = ["", "5", "-0.25", "1.25E+01", "1e-05", ".5", "0.30000000000000004", "\"7\"", "1.200"];
     check_column(
         ',',
-        &["12345", "01234", "12E3", "n/a", "6"],
+        &numbers,
+        &["null", "5", "-0.25", "1.25E+01", "1e-05", "0.5", numbers[6], "7", "1.200"],
+    );
+    check_column(',', &["False", "TRUE"], &["false", "true"]);
+    for code in ["12E3", "007", "4111111111111111", "+4930123456", "+4", "10.0.0.1", "1.2.3", "2026-01-02"] {
+        check_column(';', &[code], &[&format!("\"{code}\"")]);
+    }
+}
+
+#[test]
+fn a_column_has_one_type_whichever_value_comes_first() {
+    let refused = "!line 3: column `v`: `01234` is a string, but an earlier value is a number; correct one of \
+                   them, or add `csv: {types: {v: string}}`";
+    check_column(
+        ',',
+        &["12345", "01234", "+49301", "n/a", "6"],
         &["12345", refused, "!line 4", "!line 5", "6"],
+    );
+    check_column(',', &["tbd", "", "3"], &["\"tbd\"", "null", "!line 4: column `v`: `3` is a number, but"]);
+    check_column(',', &["true", "1"], &["true", "!line 3: column `v`: `1` is a number, but"]);
+    check_column(';', &["10.0.0.1", "10.100.200.123"], &["\"10.0.0.1\"", "\"10.100.200.123\""]);
+    let mut options = Options::new(Format::Csv);
+    options.csv.set_types("v:number").expect("valid");
+    check_with(
+        &options,
+        "v\nn/a\n+5\ntbd\n",
+        &[r#"{"v":null}"#, r#"{"v":5}"#, "!line 4: column `v`: `tbd` isn't"],
     );
 }
 
 #[test]
-fn table_has_one_decimal_mark_and_what_is_ambiguous_is_refused() {
-    check_column(';', &["12,5", "1.200", "1 200,75", "1.200.000"], &["12.5", "1200", "1200.75", "1200000"]);
-    check_column(',', &["\"1,200.75\"", "7", "1.200"], &["1200.75", "7", "1.200"]);
-    check_column('\t', &["0.125", "1.200", "1'200.5"], &["0.125", "1.200", "1200.5"]);
+fn a_number_that_two_notations_read_differently_is_refused() {
+    check_column(';', &["12,5", "0.125", "7"], &["12.5", "0.125", "7"]);
     for separator in [';', '\t', '|'] {
-        check_column(separator, &["1.200", "12,5"], &["!line 2: column `v`: `1.200` can have a", "12.5"]);
+        check_column(separator, &["12,5", "1.200"], &["12.5", "!line 3: column `v`: `1.200` can have a"]);
     }
-    check_column(';', &["12,5", "1.5"], &["12.5", "!line 3: column `v`: `1.5` has a decimal point"]);
+    check_column(',', &["\"1,250\""], &["!line 2: column `v`: `1,250` can have a decimal mark or"]);
     check_column(',', &["\"1,2\""], &["!line 2: column `v`: `1,2` has a decimal comma"]);
-    check_column(',', &["\"100,200,300\""], &["!line 2: column `v`: `100,200,300` can be a number or"]);
-    check(Format::Csv, "a;b\n1.200;12,5\n", &[r#"{"a":1200,"b":12.5}"#]);
+    for grouped in ["100,200,300", "555 123 456", "1,200.75"] {
+        check_column(';', &[grouped], &[&format!("!line 2: column `v`: `{grouped}` can be a number or")]);
+    }
+    let mut options = Options::new(Format::Csv);
+    options.csv.set_decimal("comma".parse().expect("valid"));
+    let expected = [r#"{"a":1200,"b":1200.75}"#, "!line 3: column `a`: `1.5` has a decimal point"];
+    check_with(&options, "a;b\n1.200;1 200,75\n1.5;2\n", &expected);
 }
 
 #[test]
-fn placeholder_neither_turns_numbers_into_strings_nor_is_dropped_unasked() {
-    check_column(',', &["n/a", "", "5"], &["\"n/a\"", "null", "!line 4: column `v`: `5` is a number, but"]);
-    check_column(',', &["NA", "DE", "5"], &["\"NA\"", "\"DE\"", "\"5\""]);
+fn a_table_that_an_earlier_release_has_begun_keeps_its_types() {
+    let stored = r#"{"columns":[["sku","string"],["2026","number"]],"separator":59,"mark":"comma","quotes_all":false}"#;
     let mut options = Options::new(Format::Csv);
-    options.csv.set_types("v:number").expect("valid");
-    check_with(&options, "v\nn/a\n5\n", &[r#"{"v":null}"#, r#"{"v":5}"#]);
+    options.csv.set_stored(serde_json::from_str(stored).expect("a schema"));
+    let expected = [r#"{"sku":"A1","2026":12.5}"#, r#"{"sku":"7","2026":1200}"#, "!line 4"];
+    check_with(&options, "sku;2026\nA1;12,5\n7;1.200\n8;n/a\n", &expected);
 }
 
 #[test]
@@ -293,7 +310,7 @@ fn table_without_a_header_continues_its_predecessor() {
     decoder.push("sku;price\nA1;12,5\n".into());
     drain(&mut decoder);
     options.csv.set_predecessor(decoder.schema().expect("a table"));
-    check_with(&options, "7;1.200\n", &[r#"{"sku":"7","price":1200}"#]);
+    check_with(&options, "B7;1,2\n", &[r#"{"sku":"B7","price":1.2}"#]);
     check_with(&options, "sku;cost\n7;1\n", &[r#"{"sku":7,"cost":1}"#]);
     check_with(&options, "id;cost\n7;1\n", &[r#"{"id":7,"cost":1}"#]);
 }
@@ -314,7 +331,7 @@ proptest! {
     /// This also checks that no input causes a panic, and that every event is JSON.
     #[test]
     fn chunks_make_no_difference_to_any_text(
-        format in select(&[Format::Ndjson, Format::Json, Format::Csv, Format::Text, Format::Detect][..]),
+        format in select(&[Format::Ndjson, Format::Json, Format::Csv, Format::Text, Format::JsonOrNdjson][..]),
         start in select(&["", "a,b\n", "a;b\r\n", "[\n", "{\n"][..]),
         pieces in prop::collection::vec(select(&[
             "\n", "\n", "\r", "\r\n", ",", ";", "\"", "\"a\"", "\"a\":", " ", "1", "0", ".", "e", "-", "ü",

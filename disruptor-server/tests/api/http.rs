@@ -28,7 +28,9 @@ fn curl_publishes_an_event_and_another_reads_it() {
     let server = start(scratch.path());
     let published = curl(server.address(), EVENTS, r#"{"quantity": 5}"#).expect(200);
     assert_eq!(published.text(), "{\"sequence\":0,\"events\":1}\n");
-    curl(server.address(), EVENTS, "sell 5").expect(200);
+    let untyped = curl(server.address(), EVENTS, "sell 5").expect(400).text();
+    assert!(untyped.contains("text/plain"), "{untyped}");
+    call(server.address(), &format!("POST {EVENTS}"), &["Content-Type: text/plain"], b"sell 5").expect(200);
     let events = get(server.address(), EVENTS).expect(200).lines();
     assert_eq!(events[0]["data"], json!({"quantity": 5}));
     assert_eq!((&events[1]["sequence"], &events[1]["data"]), (&json!(1), &json!("sell 5")));

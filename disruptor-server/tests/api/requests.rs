@@ -75,8 +75,8 @@ fn a_client_that_sends_everything_before_it_reads_gets_the_error() {
     upload(server.address(), "POST /api/v1/disruptor", &[], "").expect(413);
     let unknown = upload(server.address(), &publish, &["Content-Encoding: br"], "").expect(415);
     assert_eq!(unknown.header("accept-encoding"), Some("gzip, zstd"));
-    let utf32 = curl(server.address(), EVENTS, b"\xFF\xFE\0\0").expect(415);
-    assert_eq!(utf32.header("accept-encoding"), None);
+    let unmarked = curl(server.address(), EVENTS, b"{\0}\0").expect(415);
+    assert_eq!(unmarked.header("accept-encoding"), None);
 }
 
 #[test]

@@ -60,7 +60,7 @@ pub(crate) struct Publish {
   disruptor event batch orders day.csv                  one event per row
   disruptor event batch orders day.csv --id day-41      safe to repeat after any failure
 
-Line endings, byte order marks, UTF-16, gzip, zstd and the CSV separator are detected automatically.")]
+Line endings, byte order marks, gzip, zstd and the CSV separator are detected automatically.")]
 pub(crate) struct Batch {
     /// The pipeline's name
     pipeline: String,

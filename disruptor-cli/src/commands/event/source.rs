@@ -19,16 +19,16 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// How to split a file into events.
 #[derive(Debug, Args)]
 pub(super) struct Decoding {
-    /// The format of the input [default: detected from the file name or the first line]
+    /// The format of the input [default: by the file name, or else JSON]
     #[arg(long)]
     format: Option<InputFormat>,
     /// The CSV separator, such as `;` or `tab` [default: detected from the header]
     #[arg(long, value_name = "CHAR")]
     separator: Option<String>,
-    /// The decimal mark in CSV: `point` or `comma` [default: detected from the numbers]
+    /// The decimal mark in CSV: `point` or `comma`. A number such as `1.200` needs it
     #[arg(long, value_name = "MARK")]
     decimal: Option<disruptor_decode::DecimalMark>,
-    /// The CSV column types, such as `zip:string,price:number` [default: inferred from the first values]
+    /// The CSV column types, such as `zip:string,price:number` [default: plain numbers are numbers]
     #[arg(long, value_name = "COLUMN:TYPE,…")]
     types: Vec<String>,
     /// Publish all CSV values as strings
@@ -46,12 +46,14 @@ enum InputFormat {
 impl Decoding {
     fn options(&self, file: Option<&Path>) -> Result<Options, String> {
         let named = file.and_then(|file| Format::of_file(file.file_name()?.to_str()?));
+        let has_csv_options =
+            self.separator.is_some() || self.decimal.is_some() || !self.types.is_empty() || self.text;
         let mut options = Options::new(match (self.format, named) {
             (Some(InputFormat::Json), _) => Format::Json,
             (Some(InputFormat::Ndjson), _) => Format::Ndjson,
             (Some(InputFormat::Csv), _) => Format::Csv,
-            (None, _) if self.separator.is_some() => Format::Csv,
-            (None, named) => named.unwrap_or(Format::Detect),
+            (None, _) if has_csv_options => Format::Csv,
+            (None, named) => named.unwrap_or(Format::JsonOrNdjson),
         });
         options.csv = CsvOptions::new(Syntax::Flags);
         self.separator.iter().try_for_each(|separator| options.csv.set_separator(separator))?;

@@ -9,7 +9,6 @@ mod types;
 
 use bytes::Bytes;
 
-use crate::check::is_value;
 use crate::error::{Error, Location};
 use crate::events::Events;
 use crate::lines::{BOM, End, Step};
@@ -159,7 +158,7 @@ impl Table {
                 match self.columns {
                     Some(_) => Ok(()),
                     None => header(&cells, &self.options).and_then(|names| {
-                        self.columns = Some(Columns::new(names, &cells, separator, &self.options)?);
+                        self.columns = Some(Columns::new(names, separator, &self.options)?);
                         Ok(())
                     }),
                 }
@@ -188,31 +187,25 @@ fn find_separator(text: &[u8]) -> (Option<u8>, bool) {
     (most.filter(|(_, count)| *count > 0).map(|(separator, _)| separator), end.is_some())
 }
 
-/// Whether a first line is more likely a header than JSON or prose.
-pub(crate) fn looks_like_header(line: &[u8]) -> bool {
-    let is_word = || !line.iter().any(u8::is_ascii_whitespace);
-    !matches!(line, [b'{' | b'[', ..]) && !is_value(line) && (find_separator(line).0.is_some() || is_word())
-}
-
 /// Returns the names of the columns.
 fn header(cells: &[Cell<'_>], options: &CsvOptions) -> Result<Vec<String>, Error> {
     let mut names: Vec<&str> = cells.iter().map(|cell| cell.text.trim()).collect();
     // Drop empty names at the end, because some programs end each row with a separator.
     while names.pop_if(|name| name.is_empty()).is_some() {}
     let help = "start the CSV with a header that names each column once";
-    let is_number = |cell: &&Cell<'_>| {
-        let is_year = cell.text.parse().is_ok_and(|year: u16| (1900..=2100).contains(&year));
-        let parse = |mark| Number::parse(cell.text, mark).is_some();
-        !cell.is_quoted && !is_year && (parse(DecimalMark::Point) || parse(DecimalMark::Comma))
+    let is_number = |name: &&&str| {
+        [DecimalMark::Point, DecimalMark::Comma].iter().any(|it| Number::parse(name, *it).is_some())
     };
-    // A number in the first row usually means that the header is missing, with two exceptions. pandas names
-    // unnamed columns with numbers, and leaves the first cell empty. And if the user has set a type for a
-    // column with that name, the number must be a column name.
-    let is_meant =
-        names[0].is_empty() || cells.iter().filter(is_number).any(|it| options.types.contains_key(it.text));
-    if let Some(number) = cells.iter().find(is_number).filter(|_| !is_meant) {
-        let text = format!("the CSV seems to have no header: `{}` is a number", number.text);
-        let option = options.syntax.types(number.text, "number");
+    let is_known = |name: &&str| {
+        let mut stored = options.stored.iter().flat_map(|schema| &schema.columns);
+        options.types.contains_key(*name) || stored.any(|(stored, _)| stored == name)
+    };
+    // A number in the first row usually means that the header is missing. But pandas names unnamed columns
+    // with numbers, and leaves the first cell empty.
+    let is_meant = names[0].is_empty() || names.iter().filter(is_number).any(is_known);
+    if let Some(number) = names.iter().find(is_number).filter(|_| !is_meant) {
+        let text = format!("the CSV seems to have no header: `{number}` is a number");
+        let option = options.syntax.types(number, "number");
         return Err(
             Error::invalid(text).help(format!("{help}, or add {option} if the number is a column name"))
         );

@@ -22,6 +22,9 @@ pub(super) struct Number<'a> {
 
 impl<'a> Number<'a> {
     pub(super) fn parse(text: &'a str, mark: DecimalMark) -> Option<Self> {
+        if !text.starts_with(|char: char| char.is_ascii_digit() || "-+−.,".contains(char)) {
+            return None;
+        }
         let (mark, other) = if mark == DecimalMark::Point { ('.', ',') } else { (',', '.') };
         let are_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         let unsigned = text.strip_prefix(['-', '+', '−']).unwrap_or(text);
@@ -60,15 +63,23 @@ impl<'a> Number<'a> {
             || is_integer && self.whole.bytes().filter(u8::is_ascii_digit).count() > MAX_INTEGER_DIGITS
     }
 
-    /// Whether it could also be a phone number: `+4930123456`, `555 123 456`.
-    pub(super) fn is_like_phone(&self) -> bool {
-        self.fraction.is_empty()
-            && (self.sign == "+" && self.whole.len() > 6 || self.whole.matches(' ').count() > 1)
+    /// A phone number would lose its plus as a number.
+    pub(super) fn has_plus(&self) -> bool {
+        self.sign == "+"
     }
 
-    /// Whether it could also be a list or a version: `100,200,300`.
+    /// Whether it has thousands separators.
+    pub(super) fn is_grouped(&self) -> bool {
+        self.separators() > 0
+    }
+
+    /// Whether it could also be a list, an address or a phone number: `100,200,300`, `555 123 456`.
     pub(super) fn is_like_list(&self) -> bool {
-        self.fraction.is_empty() && self.whole.matches(['.', ',']).count() > 1
+        self.fraction.is_empty() && self.separators() > 1
+    }
+
+    fn separators(&self) -> usize {
+        self.whole.chars().filter(|char| !char.is_ascii_digit()).count()
     }
 
     pub(super) fn write(&self, json: &mut Vec<u8>) {

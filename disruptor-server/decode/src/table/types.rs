@@ -1,6 +1,4 @@
-//! Type inference. A column's first value decides its type, and a table has only one decimal mark.
-
-use std::net::Ipv4Addr;
+//! Gives each cell its JSON type. A cell's own text decides that, and a column may have only one type.
 
 use super::SEPARATORS;
 use super::number::Number;
@@ -22,9 +20,9 @@ pub(super) struct Columns {
     /// `None` for a table with one column.
     separator: Option<u8>,
     mark: Option<DecimalMark>,
-    /// Whether every value is quoted, so that quotes don't imply a string. This is detected from the header
-    /// and the first row.
+    /// See [`Schema::quotes_all`].
     quotes_all: Option<bool>,
+    syntax: Syntax,
 }
 
 #[derive(Debug)]
@@ -32,19 +30,25 @@ struct Column {
     name: String,
     /// The name as JSON, with its colon.
     key: Vec<u8>,
+    /// `None` until the column has had a value.
     kind: Option<ColumnType>,
-    is_declared: bool,
-    /// Whether the column has only had placeholders so far.
-    has_only_placeholders: bool,
+    origin: Origin,
     /// Whether an empty cell is an empty string instead of `null`.
     is_verbatim: bool,
-    syntax: Syntax,
+}
+
+/// Where a column's type comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    Values,
+    Declared,
+    /// A release up to c84ff104 has inferred it, and has published the first rows with it.
+    Stored,
 }
 
 impl Columns {
     pub(super) fn new(
         names: Vec<String>,
-        header: &[Cell<'_>],
         separator: Option<u8>,
         options: &CsvOptions,
     ) -> Result<Self, Error> {
@@ -58,23 +62,17 @@ impl Columns {
             let mut key = Vec::new();
             write_string(&name, &mut key);
             key.push(b':');
+            let origin = if own.or(all).is_some() { Origin::Declared } else { Origin::Values };
             let is_verbatim = own.is_none() && all == Some(ColumnType::String);
-            Column {
-                name,
-                key,
-                kind: own.or(all),
-                is_declared: own.or(all).is_some(),
-                has_only_placeholders: false,
-                is_verbatim,
-                syntax: options.syntax,
-            }
+            Column { name, key, kind: own.or(all), origin, is_verbatim }
         };
-        Ok(Self {
-            columns: names.into_iter().map(column).collect(),
-            separator,
-            mark: options.decimal.or(separator.is_none_or(|it| it == b',').then_some(Point)),
-            quotes_all: (!are_all_quoted(header)).then_some(false),
-        })
+        let columns = names.into_iter().map(column).collect();
+        let mut new =
+            Self { columns, separator, mark: options.decimal, quotes_all: None, syntax: options.syntax };
+        if let Some(stored) = options.stored.as_ref().filter(|it| it.quotes_all.is_some()) {
+            new.take_types(stored);
+        }
+        Ok(new)
     }
 
     /// Appends the first row as data if it continues the previous table rather than being a header. Such a
@@ -90,15 +88,24 @@ impl Columns {
         if cells.iter().any(|cell| names.iter().any(|name| name.eq_ignore_ascii_case(cell.text))) {
             return None;
         }
-        let mut columns = Self::new(names, &[], separator, options).ok()?;
-        (columns.mark, columns.quotes_all) = (options.decimal.or(before.mark), before.quotes_all);
-        for (column, (_, kind)) in columns.columns.iter_mut().zip(&before.columns) {
-            column.kind = column.kind.or(*kind);
-        }
+        let mut columns = Self::new(names, separator, options).ok()?;
+        columns.take_types(before);
         let mut row = Vec::new();
         columns.write(cells, &mut row).ok()?;
         json.append(&mut row);
         Some(columns)
+    }
+
+    /// Gives the columns that have no type yet those of a schema.
+    fn take_types(&mut self, schema: &Schema) {
+        self.mark = self.mark.or(schema.mark);
+        self.quotes_all = self.quotes_all.or(schema.quotes_all);
+        for (column, (name, kind)) in self.columns.iter_mut().zip(&schema.columns) {
+            if column.kind.is_none() && kind.is_some() && column.name == *name {
+                column.kind = *kind;
+                column.origin = if schema.quotes_all.is_some() { Origin::Stored } else { Origin::Values };
+            }
+        }
     }
 
     pub(super) fn schema(&self) -> Schema {
@@ -106,7 +113,7 @@ impl Columns {
         Schema { columns, separator: self.separator, mark: self.mark, quotes_all: self.quotes_all }
     }
 
-    /// Appends a row as an object. A row with an error doesn't affect type inference.
+    /// Appends a row as an object. A row with an error gives no column its type.
     pub(super) fn write(&mut self, cells: &[Cell<'_>], json: &mut Vec<u8>) -> Result<(), Error> {
         self.check_width(cells)?;
         // Skip a repeated header, which appears when several CSV files are concatenated.
@@ -120,58 +127,27 @@ impl Columns {
                 Error::invalid("this row repeats the header, but with the columns in a different order");
             return Err(error.help("publish each table separately").fatal());
         }
-        let quotes_all = self.quotes_all.unwrap_or_else(|| are_all_quoted(cells));
-        let kinds = self.columns.iter().zip(cells).map(|(column, cell)| match column.kind {
-            None if !cell.text.trim().is_empty() => self.infer(column, *cell, quotes_all).map(Some),
-            _ if column.has_only_placeholders
-                && self.infer(column, *cell, quotes_all) != Ok(ColumnType::String) =>
-            {
-                let help = format!(
-                    "add {} to read the placeholders as null, or {}",
-                    column.typed("number"),
-                    column.typed("string")
-                );
-                match boolean(cell.text) {
-                    Some(_) => Ok(column.kind),
-                    None => Err(column.error(
-                        cell.text,
-                        "is a number, but the column begins with placeholders such as `n/a`",
-                        help,
-                    )),
-                }
-            }
-            kind => Ok(kind),
-        });
-        let kinds = kinds.collect::<Result<Vec<_>, _>>()?;
-        let mut numbers = kinds.iter().zip(cells).filter(|(kind, _)| **kind == Some(ColumnType::Number));
-        let mark = self.mark.or_else(|| numbers.find_map(|(_, cell)| only_mark(cell.text.trim())));
-        for (index, ((column, cell), kind)) in self.columns.iter().zip(cells).zip(&kinds).enumerate() {
+        let mut first_values = Vec::new();
+        for (index, (column, cell)) in self.columns.iter().zip(cells).enumerate() {
             json.push(if index == 0 { b'{' } else { b',' });
             json.extend_from_slice(&column.key);
-            let text = cell.text.trim();
-            match kind {
-                _ if text.is_empty() && !column.is_verbatim => json.extend_from_slice(b"null"),
-                Some(ColumnType::Number | ColumnType::Boolean)
-                    if column.is_declared && is_placeholder(text) =>
-                {
-                    json.extend_from_slice(b"null");
+            if cell.text.trim().is_empty() && !column.is_verbatim {
+                json.extend_from_slice(b"null");
+            } else if let Some(kind) = column.kind.filter(|_| column.origin != Origin::Values) {
+                self.write_as(column, kind, cell.text, json)?;
+            } else {
+                let kind = self.write_as_it_is(column, cell.text, json)?;
+                match column.kind {
+                    None => first_values.push((index, kind)),
+                    Some(earlier) if earlier != kind => {
+                        return Err(self.mixed(column, cell.text, earlier, kind));
+                    }
+                    Some(_) => {}
                 }
-                Some(ColumnType::Number) => column.number(text, mark)?.write(json),
-                Some(ColumnType::Boolean) => {
-                    let value = boolean(text).ok_or_else(|| column.mismatch(text, "`true` or `false`"))?;
-                    json.extend_from_slice(value.as_bytes());
-                }
-                Some(ColumnType::String) | None => write_string(cell.text, json),
             }
         }
         json.push(b'}');
-        for ((column, cell), kind) in self.columns.iter_mut().zip(cells).zip(kinds) {
-            if (column.kind.is_none() || column.has_only_placeholders) && !cell.text.trim().is_empty() {
-                column.has_only_placeholders = is_placeholder(cell.text.trim());
-            }
-            column.kind = kind;
-        }
-        (self.mark, self.quotes_all) = (mark, Some(quotes_all));
+        first_values.into_iter().for_each(|(index, kind)| self.columns[index].kind = Some(kind));
         Ok(())
     }
 
@@ -191,80 +167,111 @@ impl Columns {
         Ok(())
     }
 
-    /// Infers a column's type from its first value.
-    fn infer(&self, column: &Column, cell: Cell<'_>, quotes_all: bool) -> Result<ColumnType, Error> {
-        let text = cell.text.trim();
-        let needs_quotes = text.as_bytes().contains(&self.separator.unwrap_or(b','));
-        if cell.is_quoted && !quotes_all && !needs_quotes || text.parse::<Ipv4Addr>().is_ok() {
-            return Ok(ColumnType::String);
+    /// Appends a cell with the type that its text has, and returns that type.
+    fn write_as_it_is(&self, column: &Column, cell: &str, json: &mut Vec<u8>) -> Result<ColumnType, Error> {
+        let text = cell.trim();
+        if let Some(value) = boolean(text) {
+            json.extend_from_slice(value.as_bytes());
+            return Ok(ColumnType::Boolean);
         }
-        let first = self.mark.unwrap_or(Point);
-        match [first, Point, Comma].into_iter().find_map(|mark| Number::parse(text, mark)) {
-            None if boolean(text).is_some() => Ok(ColumnType::Boolean),
-            None => Ok(ColumnType::String),
-            Some(number) if number.is_code() || number.is_like_phone() => Ok(ColumnType::String),
-            Some(number) if number.is_like_list() => {
-                let help = format!("add {} or {}", column.typed("number"), column.typed("string"));
-                Err(column.error(text, "can be a number or a string", help))
+        let doubt = match self.number(column, text) {
+            Ok(Some(number)) if number.is_code() || number.has_plus() => None,
+            Ok(Some(number)) if number.is_grouped() && (self.mark.is_none() || number.is_like_list()) => {
+                let help =
+                    format!("add {} or {}", self.typed(column, "number"), self.typed(column, "string"));
+                Some(error(column, text, "can be a number or a string", help))
             }
-            Some(_) => Ok(ColumnType::Number),
+            Ok(Some(number)) => {
+                number.write(json);
+                return Ok(ColumnType::Number);
+            }
+            Ok(None) => None,
+            Err(error) => Some(error),
+        };
+        // Among strings, only a plain number is out of place.
+        if let Some(error) = doubt.filter(|_| column.kind != Some(ColumnType::String)) {
+            return Err(error);
         }
+        write_string(cell, json);
+        Ok(ColumnType::String)
+    }
+
+    /// Appends a cell of a column whose type doesn't come from its values.
+    fn write_as(
+        &self,
+        column: &Column,
+        kind: ColumnType,
+        cell: &str,
+        json: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        let (text, is_declared) = (cell.trim(), column.origin == Origin::Declared);
+        let mismatch = || {
+            let help = format!("correct the value, or add {}", self.typed(column, "string"));
+            error(column, text, &format!("isn't {}, as the column's type requires", kind.described()), help)
+        };
+        match kind {
+            ColumnType::String => write_string(cell, json),
+            _ if is_declared && is_placeholder(text) => json.extend_from_slice(b"null"),
+            ColumnType::Boolean => json.extend_from_slice(boolean(text).ok_or_else(mismatch)?.as_bytes()),
+            ColumnType::Number => {
+                let number = self.number(column, text)?.filter(|it| is_declared || !it.is_code());
+                number.ok_or_else(mismatch)?.write(json);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if no decimal mark makes the text a number, and fails if it depends on which one is meant.
+    fn number<'a>(&self, column: &Column, text: &'a str) -> Result<Option<Number<'a>>, Error> {
+        let has_commas_as_separators = self.separator.is_none_or(|it| it == b',');
+        let point = Number::parse(text, Point);
+        let is_surely_point =
+            if has_commas_as_separators { self.mark != Some(Comma) } else { self.mark == Some(Point) };
+        if !text.contains(',') && (!text.contains('.') || is_surely_point && point.is_some()) {
+            return Ok(point);
+        }
+        match (self.mark, point, Number::parse(text, Comma)) {
+            (_, None, None) => Ok(None),
+            (Some(Point), Some(number), _) | (Some(Comma), _, Some(number)) => Ok(Some(number)),
+            (None, Some(number), None) => Ok(Some(number)),
+            (None, None, Some(number)) if !has_commas_as_separators => Ok(Some(number)),
+            (mark, point, _) => {
+                let decimal = |mark| self.syntax.decimal(mark);
+                let (cause, marks) = match (mark, point) {
+                    (None, Some(_)) => (
+                        "can have a decimal mark or a thousands separator",
+                        format!("{}, {}", decimal("point"), decimal("comma")),
+                    ),
+                    (_, Some(_)) => {
+                        ("has a decimal point, but this table has a decimal comma", decimal("point"))
+                    }
+                    (_, None) => {
+                        ("has a decimal comma, but this table has a decimal point", decimal("comma"))
+                    }
+                };
+                Err(error(column, text, cause, format!("add {marks} or {}", self.typed(column, "string"))))
+            }
+        }
+    }
+
+    #[cold]
+    fn mixed(&self, column: &Column, cell: &str, earlier: ColumnType, kind: ColumnType) -> Error {
+        let cause = format!("is {}, but an earlier value is {}", kind.described(), earlier.described());
+        let mut help = format!("correct one of them, or add {}", self.typed(column, "string"));
+        if [earlier, kind].contains(&ColumnType::Number) {
+            help += &format!(", or {}, which reads `n/a` as null", self.typed(column, "number"));
+        }
+        error(column, cell.trim(), &cause, help)
+    }
+
+    fn typed(&self, column: &Column, kind: &str) -> String {
+        self.syntax.types(&shown(&column.name), kind)
     }
 }
 
-impl Column {
-    fn number<'a>(&self, text: &'a str, mark: Option<DecimalMark>) -> Result<Number<'a>, Error> {
-        let (or_string, decimal) = (|| self.typed("string"), |mark| self.syntax.decimal(mark));
-        let (point, comma) = (Number::parse(text, Point), Number::parse(text, Comma));
-        let (number, other) = if mark == Some(Comma) { (comma, point) } else { (point, comma) };
-        match (number, other) {
-            (Some(number), Some(other)) if number != other && mark.is_none() => {
-                let help = format!("add {}, {} or {}", decimal("point"), decimal("comma"), or_string());
-                Err(self.error(text, "can have a decimal mark or a thousands separator", help))
-            }
-            (Some(number), _) if self.is_declared || !number.is_code() => Ok(number),
-            (None, Some(_)) => {
-                let (its, expected) =
-                    if mark == Some(Comma) { ("point", "comma") } else { ("comma", "point") };
-                let cause = format!("has a decimal {its}, but this table has a decimal {expected}");
-                Err(self.error(text, &cause, format!("add {} or {}", decimal(its), or_string())))
-            }
-            _ => Err(self.mismatch(text, "a plain number")),
-        }
-    }
-
-    fn typed(&self, kind: &str) -> String {
-        self.syntax.types(&shown(&self.name), kind)
-    }
-
-    fn error(&self, value: &str, cause: &str, help: String) -> Error {
-        let text = format!("column `{}`: `{}` {cause}", shown(&self.name), shown(value));
-        Error::new(ErrorKind::Ambiguous, text).help(help)
-    }
-
-    fn mismatch(&self, value: &str, expected: &str) -> Error {
-        let reason = if self.is_declared {
-            "as the column's declared type requires"
-        } else {
-            "unlike the earlier values in this column"
-        };
-        let help = match self.kind {
-            Some(ColumnType::Number) if is_placeholder(value) => {
-                format!("add {} to make it null", self.typed("number"))
-            }
-            _ => format!("correct the value, or add {}", self.typed("string")),
-        };
-        self.error(value, &format!("isn't {expected}, {reason}"), help)
-    }
-}
-
-/// Returns the number's decimal mark, if only one mark is possible.
-fn only_mark(text: &str) -> Option<DecimalMark> {
-    match (Number::parse(text, Point), Number::parse(text, Comma)) {
-        (Some(_), None) => Some(Point),
-        (None, Some(_)) => Some(Comma),
-        _ => None,
-    }
+fn error(column: &Column, value: &str, cause: &str, help: String) -> Error {
+    let text = format!("column `{}`: `{}` {cause}", shown(&column.name), shown(value));
+    Error::new(ErrorKind::Ambiguous, text).help(help)
 }
 
 /// Whether a value is a placeholder for a missing value.
@@ -274,10 +281,6 @@ fn is_placeholder(text: &str) -> bool {
 
 fn boolean(text: &str) -> Option<&'static str> {
     ["true", "false"].into_iter().find(|word| text.eq_ignore_ascii_case(word))
-}
-
-fn are_all_quoted(cells: &[Cell<'_>]) -> bool {
-    cells.iter().all(|cell| cell.is_quoted || cell.text.is_empty())
 }
 
 fn write_string(text: &str, json: &mut Vec<u8>) {

@@ -6,15 +6,8 @@ use bytes::Bytes;
 use disruptor_decode::{Decoder, Events, Format, Options, decompress, is_value};
 use serde_json::value::RawValue;
 
-const FORMATS: [Format; 7] = [
-    Format::Json,
-    Format::JsonOrNdjson,
-    Format::Ndjson,
-    Format::NdjsonFile,
-    Format::Csv,
-    Format::Text,
-    Format::Detect,
-];
+const FORMATS: [Format; 6] =
+    [Format::Json, Format::JsonOrNdjson, Format::Ndjson, Format::NdjsonFile, Format::Csv, Format::Text];
 
 /// Returns the events and the error messages, in their order.
 fn in_chunks(input: &[u8], chunk_bytes: usize, options: &Options) -> Vec<Result<Bytes, String>> {
@@ -47,7 +40,7 @@ fn assert_is_line_of_json(event: &[u8]) {
 /// The input's first byte selects the format and the size of the chunks.
 pub(crate) fn check(input: &[u8]) {
     let Some((&selector, input)) = input.split_first() else { return };
-    let (format, chunk_bytes) = (FORMATS[usize::from(selector) % 7], 1 + usize::from(selector) / 7 % 9);
+    let (format, chunk_bytes) = (FORMATS[usize::from(selector) % 6], 1 + usize::from(selector) / 6 % 9);
     let mut plain = Vec::new();
     let _ = decompress(input).and_then(|found| found.reader.take(1 << 16).read_to_end(&mut plain));
     let whole = in_chunks(&plain, plain.len().max(1), &Options::new(format));

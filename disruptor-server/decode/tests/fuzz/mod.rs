@@ -20,11 +20,11 @@ fn mutated_input_gives_json_or_errors_however_it_is_split() {
     ];
     let mut inputs = Vec::from(texts.map(|text| text.as_bytes().to_vec()));
     inputs.push(format!("\u{feff}{}", texts[0]).encode_utf16().flat_map(u16::to_le_bytes).collect());
-    inputs.push(texts[3].encode_utf16().flat_map(u16::to_be_bytes).collect());
+    inputs.push(format!("\u{feff}{}", texts[3]).encode_utf16().flat_map(u16::to_be_bytes).collect());
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(texts[0].as_bytes()).expect("written");
     inputs.push(gzip.finish().expect("compressed"));
     inputs.push(compress_to_vec(texts[3].repeat(3).as_bytes(), CompressionLevel::Fastest));
-    let with_selectors = |input: &Vec<u8>| [0, 8, 16, 24, 4, 12, 6].map(|it| [&[it][..], input].concat());
+    let with_selectors = |input: &Vec<u8>| [0, 7, 14, 21, 4, 11, 10].map(|it| [&[it][..], input].concat());
     testkit::fuzz(&inputs.iter().flat_map(with_selectors).collect::<Vec<_>>(), 4_000, check::check);
 }

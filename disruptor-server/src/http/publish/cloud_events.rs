@@ -277,10 +277,10 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
 fn only_event(text: Bytes) -> Result<Events, ApiError> {
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
     // Reject a body that isn't JSON, instead of taking it as one event of text.
-    let takes_text = false;
+    let is_untyped = false;
     // Any count but 1 is an error. This limit only bounds the memory for a body with many values.
     let max_events = 2;
-    match Events::find_at_most(text, takes_text, max_events) {
+    match Events::find_at_most(text, is_untyped, max_events) {
         Ok(events) if events.len() == 1 => Ok(events),
         Ok(_) => Err(not_one_value()),
         // This is how the decoder reports more than `max_events` values.

@@ -26,8 +26,8 @@ pub(super) enum Layout {
     Bytes,
     /// One or several JSON values, or an array of events.
     Json,
-    /// Like `Json`, but a body that doesn't look like JSON is one event.
-    JsonOrText,
+    /// Like `Json`, in a request that doesn't say so.
+    Untyped,
     /// NDJSON.
     Lines,
     /// CSV, with an event for each row.
@@ -54,9 +54,9 @@ fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Result<Even
     let max_events = max_bytes / INDEX_BYTES_PER_EVENT;
     match layout {
         Layout::Bytes => Ok(Events::one(body.clone())),
-        Layout::Json | Layout::JsonOrText => {
-            let takes_text = matches!(layout, Layout::JsonOrText);
-            Events::find_at_most(body.clone(), takes_text, max_events).map_err(Undecoded::under_memory_limit)
+        Layout::Json | Layout::Untyped => {
+            let is_untyped = matches!(layout, Layout::Untyped);
+            Events::find_at_most(body.clone(), is_untyped, max_events).map_err(Undecoded::under_memory_limit)
         }
         Layout::Lines => decode_lines(body, max_events),
         Layout::Csv(options) => decode_csv(body, options.clone(), max_bytes),

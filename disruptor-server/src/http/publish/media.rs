@@ -8,7 +8,7 @@ use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
 pub(super) enum Media {
     Json,
     Lines,
-    /// No content type, or the one that curl sends by default for any body. The body may be JSON or text.
+    /// No content type, or the one that curl sends by default for any body. The body must be JSON.
     Unknown,
     /// A single event with arbitrary bytes.
     Bytes,

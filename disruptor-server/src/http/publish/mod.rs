@@ -210,6 +210,6 @@ fn layout_of(media: Media, body: &[u8]) -> Layout {
         Media::Lines if !body.trim_ascii().is_empty() => Layout::Lines,
         // Blank NDJSON goes to the JSON decoder too, which rejects it for having no event.
         Media::Lines | Media::Json => Layout::Json,
-        Media::Unknown => Layout::JsonOrText,
+        Media::Unknown => Layout::Untyped,
     }
 }

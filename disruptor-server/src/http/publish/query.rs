@@ -42,11 +42,11 @@ pub(in crate::http) struct PublishQuery {
     /// The CSV separator, such as `;` or `tab`. By default it is inferred from the header row.
     #[param(required = false)]
     pub(super) separator: Option<String>,
-    /// The decimal mark in the CSV, `point` or `comma`. By default it is inferred from the numbers.
+    /// The decimal mark in the CSV, `point` or `comma`. A number such as `1.200` or `1,200` needs it.
     #[param(required = false)]
     pub(super) decimal: Option<String>,
-    /// The types of the CSV columns, such as `zip:string,price:number`. By default each is inferred from the
-    /// column's first value.
+    /// The types of the CSV columns, such as `zip:string,price:number`. By default, plain numbers are
+    /// numbers, and a column may not mix them with strings.
     #[param(required = false)]
     pub(super) types: Option<String>,
 }

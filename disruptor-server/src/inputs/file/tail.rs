@@ -220,6 +220,9 @@ pub(super) fn options(input: &FileInput, known: &Known) -> Options {
     if let Some(previous_file_schema) = &known.inherited {
         options.csv.set_predecessor(previous_file_schema.clone());
     }
+    if let Some(schema) = &known.schema {
+        options.csv.set_stored(schema.clone());
+    }
     options
 }
 
