@@ -88,7 +88,7 @@ pub(super) fn start<D: Declaration>(
     let store = Store::open(log)?;
     let outputs_hold = outputs::Hold::open(outputs)?;
     // On a full disk, the recovery fails until the outputs have room.
-    outputs_hold.yield_to_size_limit();
+    outputs_hold.yield_to_retention();
     let holds = Holds { log: store.hold(), outputs: outputs_hold.clone() };
     let (recovery, loaded) = Recovery::plan(shared, streams, decisions)?;
     let tail = recovery.read_outputs_to_compare()?;

@@ -192,10 +192,13 @@ impl Hold {
         self.position.get()
     }
 
-    /// Moves on to the last stored output if a retention by size needs that. It needs no snapshot, because a
-    /// replay writes only the later outputs. After an error the hold stays, and a later call tries again.
-    pub(crate) fn yield_to_size_limit(&self) {
-        if self.get() < self.stream.near_size_limit()
+    /// Moves on to the last stored output if a retention by size needs that, or a full disk. It needs no
+    /// snapshot, because a replay writes only the later outputs. After an error the hold stays, and a later
+    /// call tries again.
+    pub(crate) fn yield_to_retention(&self) {
+        let waits_for_expiry =
+            || self.stream.retention_age().is_some() && self.stream.unavailable().is_some();
+        if (self.get() < self.stream.near_size_limit() || waits_for_expiry())
             && let Ok(Some((last, _))) = last_output_since(&self.stream, self.get() + 1)
         {
             drop(self.release_below(last));

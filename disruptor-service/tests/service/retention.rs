@@ -55,10 +55,14 @@ fn the_log_and_the_outputs_each_keep_their_size() {
 }
 
 #[test]
-fn a_retention_by_size_frees_a_disk_that_is_full_already() {
-    for (command, log, outputs) in
-        [(Command::Add(1, 1), LIMIT, Retention::All), (Command::Emit(2_000), Retention::All, LIMIT)]
-    {
+fn a_new_retention_frees_a_disk_that_is_full_already() {
+    let age = Retention::Age(std::time::Duration::from_secs(1));
+    for (command, log, outputs) in [
+        (Command::Add(1, 1), LIMIT, Retention::All),
+        (Command::Emit(2_000), Retention::All, LIMIT),
+        (Command::Add(1, 1), age, age),
+        (Command::Emit(2_000), Retention::All, age),
+    ] {
         let scratch = tempfile::tempdir().expect("a directory");
         let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 8 << 20) else { return };
         let bank = start(&disk.0, Retention::All, Retention::All);

@@ -158,7 +158,7 @@ impl<D: Declaration> Run<D> {
     /// Does the work that is due: the leader's periodic work if the run is live, and otherwise the next step
     /// of catching up with the log. Returns how long the supervisor may sleep.
     pub(super) fn take_turn(&mut self, backoff: &mut Backoff) -> Duration {
-        self.holds.outputs.yield_to_size_limit();
+        self.holds.outputs.yield_to_retention();
         let turn = if self.handle.ports.is_live.get() {
             self.lead(backoff).map_err(RunError::from)
         } else {
