@@ -14,6 +14,10 @@ pub trait Host: Send + 'static {
     /// [`follow`](Self::follow), and before [`lead`](Self::lead).
     fn restored(&mut self) {}
 
+    /// Called when this node has won an election, before [`readiness`](Self::readiness) decides whether it
+    /// accepts events. It may block briefly, to learn what that decision needs.
+    fn elected(&mut self) {}
+
     /// Called when this node becomes the leader. At this point, all events from earlier leaders are
     /// committed, publishing is possible, and stages can start.
     fn lead(&mut self);

@@ -51,10 +51,9 @@ impl Clocks {
         judge(SystemTime::now(), &others.collect::<Vec<_>>())
     }
 
-    /// Like [`verdict`](Self::verdict), but first asks the servers that have only just connected.
-    pub(super) fn complete_verdict(&self) -> Verdict {
+    /// Reads the clocks of the servers that have only just connected.
+    pub(super) fn read_missing(&self) {
         self.read_older_than(READING_LIFETIME);
-        self.verdict()
     }
 
     /// Reads the clocks whose readings are old.

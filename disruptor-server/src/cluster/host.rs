@@ -27,8 +27,6 @@ pub(super) struct Program {
     pub(super) disk: Arc<DiskProbe>,
     pub(super) clocks: Arc<Clocks>,
     pub(super) leads: bool,
-    /// Whether this replica was elected with a wrong clock. It must then give way, even if that is corrected.
-    pub(super) has_declined_lead: bool,
     /// Whether the cluster's pipeline list records that the pipeline has events.
     pub(super) has_events: bool,
     /// The id of the pipeline in the cluster's list.
@@ -58,13 +56,14 @@ impl Host for Program {
         }
     }
 
+    /// An election can come before the first comparison of the clocks, and an event's time or a fired timer
+    /// can't be taken back.
+    fn elected(&mut self) {
+        self.clocks.read_missing();
+    }
+
     /// Starts the pipeline's inputs and stages, and lets its service accept calls.
     fn lead(&mut self) {
-        // An election can come before the first comparison, and a timer that has fired can't be taken back.
-        self.has_declined_lead = self.clocks.complete_verdict() == Verdict::Wrong;
-        if self.has_declined_lead {
-            return;
-        }
         self.leads = true;
         if let Some(hosted) = self.pipelines.get(&self.definition.name) {
             hosted.pipeline.resume();
@@ -73,7 +72,7 @@ impl Host for Program {
 
     /// Stops serving the pipeline, so that the replication code can close its stream.
     fn release(&mut self) {
-        (self.leads, self.has_declined_lead) = (false, false);
+        self.leads = false;
         // A service's outputs are a second pipeline, whose stages run only on the leader of the service's
         // log. Tell those stages to stop, but don't wait for them.
         if let Some(service) = &self.service
@@ -97,7 +96,7 @@ impl Host for Program {
         if let Some(problem) = self.disk.problem(Instant::now()) {
             return Readiness::Barred(problem);
         }
-        if self.has_declined_lead || self.clocks.verdict() == Verdict::Wrong {
+        if self.clocks.verdict() == Verdict::Wrong {
             return Readiness::Barred(WRONG_CLOCK.to_owned());
         }
         match (&self.service, &self.definition.service) {

@@ -187,7 +187,6 @@ impl Cluster {
             disk: Arc::clone(&self.disk),
             clocks: Arc::clone(&self.clocks),
             leads: false,
-            has_declined_lead: false,
             pipelines,
             definition,
             id: listing.id,

@@ -39,7 +39,8 @@ impl Cluster {
         if self.is_behind(name, &list) {
             return Err("this server hasn't applied the latest change of the pipeline yet".to_owned());
         }
-        if self.clocks.complete_verdict() == Verdict::Wrong {
+        self.clocks.read_missing();
+        if self.clocks.verdict() == Verdict::Wrong {
             return Err(format!("this server may not lead: {WRONG_CLOCK}"));
         }
         // `is_behind` looks at the replica's record. A change updates that only after it has closed the

@@ -509,6 +509,10 @@ impl Group {
         // These tasks are cancelled when they are dropped, at the end of this function.
         let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_updating_voters(Arc::clone(&self.node))));
         let _rivals = spawn_search_for_rivals(&replica);
+        let host = Arc::clone(&self.host);
+        let elected = replica.endpoint.world.unblock(move || lock(&host).elected());
+        // A host that hangs, for example on its disk, must not keep this replica from handing over.
+        drop(tokio::time::timeout(UNFIT_TIME, elected).await);
         let mut subscriptions = Subscriptions::new(&replica);
         let mut leadership = Leadership::new(Arc::clone(&replica), vote);
         while replica.leading() == Some(vote) {
