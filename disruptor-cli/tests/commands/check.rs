@@ -8,7 +8,7 @@ pub(crate) fn assert_is_ok(server: &Server, pipeline: &str) {
     let check = server.command(&["check", pipeline]).output().expect("the program");
     match (check.status.code(), String::from_utf8_lossy(&check.stdout)) {
         (Some(0), text) => assert_eq!(text, "OK: 1 pipeline works\n"),
-        (_, text) => assert!(text.contains("GiB are free") && !text.contains(';'), "{check:?}"),
+        (_, text) => assert!(text.contains("MiB are free") && !text.contains(';'), "{check:?}"),
     }
 }
 

@@ -38,6 +38,12 @@ impl Mirror {
         self.0.refuse_events(reason);
     }
 
+    /// Returns the reason with which publishers reject all events, if one is set.
+    #[must_use]
+    pub fn refusal(&self) -> Option<String> {
+        self.0.refusal()
+    }
+
     /// Reads the committed events in this range, to send them to a machine
     /// that can't compute these events itself. It reads up to `max_bytes`, but at least one event.
     ///

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::{PipelineState, PipelineStatus, build};
 use disruptor_cluster::replication::Status;
+use disruptor_engine::replica::Mirror;
 
 use crate::cluster::Cluster;
 use crate::pipelines::Pipelines;
@@ -217,6 +218,12 @@ fn add_outages_of_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, c
             && let Some(reason) = service.outage_reason()
         {
             outages.0.entry(service.name.clone()).or_insert(Outage { cause: Cause::Service, reason });
+        } else if hosted.pipeline.spec().is_replicated()
+            // A leader whose own disk works refuses events while the standbys' disks are full.
+            && let Some(reason) = Mirror::new(hosted.pipeline.stream()).refusal()
+        {
+            let name = hosted.pipeline.spec().name.clone();
+            outages.0.entry(name).or_insert(Outage { cause: Cause::Journal, reason });
         }
     }
 }

@@ -16,13 +16,13 @@ impl StreamCore {
     /// Fails while replication makes the stream refuse events.
     #[inline]
     pub(super) fn check_accepts_events(&self) -> Result<(), PublishError> {
+        self.refusal().map_or(Ok(()), |reason| Err(PublishError::Unavailable { reason }))
+    }
+
+    #[inline]
+    pub(crate) fn refusal(&self) -> Option<String> {
         // Relaxed: the flag only says whether to take the lock.
-        if self.has_refusal.load(Ordering::Relaxed)
-            && let Some(reason) = lock(&self.refusal).clone()
-        {
-            return Err(PublishError::Unavailable { reason });
-        }
-        Ok(())
+        if self.has_refusal.load(Ordering::Relaxed) { lock(&self.refusal).clone() } else { None }
     }
 
     /// Returns the size of the largest event that fits into a segment.

@@ -11,6 +11,7 @@ use disruptor_api::AlertLevel::{Critical, Warning};
 use disruptor_api::{
     AlertKind, InputState, InputStatus, PipelineState, PipelineStatus, Problem, ServicePhase,
 };
+use disruptor_engine::Options;
 use disruptor_engine::memory::Use;
 use disruptor_engine::system::LimitUse;
 
@@ -26,15 +27,16 @@ const MAX_REASON_CHARACTERS: usize = 500;
 /// Reports a disk that is nearly full, as a warning or as critical.
 pub(super) fn disk(space: Space) -> Option<Finding> {
     const GIB: u64 = 1 << 30;
+    // With less room than this, a replica takes no events.
+    let full_below = (2 * Options::LEAVE_FREE_BYTES).min(space.size / 32 * 9);
     // 5 % of the disk, but 10 GiB are always enough.
-    let warning_below = (space.size / 20).min(10 * GIB);
-    let critical_below = warning_below / 10;
+    let warning_below = (space.size / 20).clamp(full_below, 10 * GIB);
+    let critical_below = (warning_below / 10).max(full_below);
     if space.free >= warning_below {
         return None;
     }
     let level = if space.free < critical_below { Critical } else { Warning };
-    let free_gib = space.free as f64 / GIB as f64;
-    let text = format!("Only {free_gib:.1} GiB are free on the data directory's disk");
+    let text = format!("Only {} MiB are free on the data directory's disk", space.free >> 20);
     let help = "Free some space, or set retention for large pipelines. While the disk is full, the server \
                 rejects events.";
     Some(Finding::new(level, AlertKind::Disk, text, help))
@@ -301,5 +303,6 @@ mod tests {
         assert_eq!(level(4 << 30, 100 << 30), Some(Warning));
         assert_eq!(level(11 << 30, 4_000 << 30), None);
         assert_eq!(level(0, 100 << 30), Some(Critical));
+        assert_eq!([30, 40].map(|mib| level(mib << 20, 256 << 20)), [Some(Critical), None]);
     }
 }
