@@ -99,10 +99,21 @@ impl Log {
         }
     }
 
-    fn reopen(&mut self) {
+    fn open(&mut self) {
         let writer = File::options().create(true).write(true).append(self.appends).open(self.path());
         self.writer = Some(writer.expect("opened"));
+    }
+
+    fn reopen(&mut self) {
+        self.open();
         self.begin();
+    }
+
+    /// Begins a file whose predecessor has left no copy. With the same banner, it would count as an edit.
+    fn begin_unrelated(&mut self) {
+        if self.format == "csv" {
+            self.begin();
+        }
     }
 
     fn end_line(&mut self) {
@@ -151,7 +162,10 @@ impl Log {
         }
         pause();
         match self.mode {
-            "copytruncate" => self.truncate(),
+            "copytruncate" => {
+                self.truncate();
+                self.begin();
+            }
             "copy" => {}
             _ => self.reopen(),
         }
@@ -182,7 +196,6 @@ impl Log {
 
     fn truncate(&mut self) {
         self.writer.as_ref().expect("open").set_len(0).expect("truncated");
-        self.begin();
     }
 
     fn run_logrotate(&mut self) {
@@ -265,13 +278,15 @@ fn run_model(uses_logrotate: bool) {
                 (65, Some(server)) => {
                     log.verify(server);
                     log.truncate();
+                    log.begin_unrelated();
                     "empty"
                 }
                 (66, Some(server)) => {
                     log.verify(server);
                     fs::remove_file(log.path()).expect("removed");
                     log.writer = None;
-                    log.reopen();
+                    log.open();
+                    log.begin_unrelated();
                     "replace"
                 }
                 (67..70, Some(server)) if log.archives.len() > 1 => {

@@ -229,18 +229,128 @@ fn file_is_found_under_any_name_and_others_in_its_archive_are_left_alone() {
 }
 
 #[test]
-fn edit_and_copy_that_are_not_published_are_reported() {
-    within("an edit and a copy that aren't published are reported", || {
+fn new_file_is_read_whatever_it_contains() {
+    within("a new file is read whatever it contains", || {
         let mut rig = Rig::new();
-        rig.shell("seq 10000 19999 > a.log");
-        rig.start("*.log", "");
-        rig.status(|status| status.events == 10_000);
-        let has_error =
-            |text| move |it: &InputStatus| it.last_error.as_ref().is_some_and(|it| it.contains(text));
-        rig.shell("sed -i s/15000/95000/ a.log");
-        rig.status(has_error("a.log was edited"));
-        rig.shell("head -n 2 a.log > b.log");
-        assert_eq!(rig.status(has_error("b.log contains only data that is also in a.log")).events, 10_000);
+        rig.shell("seq 2 > day-01-01.log");
+        rig.start("day-*.log", "");
+        rig.expect(&["1", "2"]);
+        rig.shell("cp -p day-01-01.log new; mv new day-01-02.log");
+        rig.expect(&["1", "2", "1", "2"]);
+        // The new file may get an inode of the removed ones.
+        rig.while_down(|rig| rig.shell("rm day-*; seq 3 > day-01-03.log"));
+        rig.expect(&["1", "2", "1", "2", "1", "2", "3"]);
+        assert_eq!(rig.status(|_| true).skipped, 0);
+    });
+}
+
+fn is_edited(status: &InputStatus) -> bool {
+    status.state == InputState::Waiting && status.problems.iter().any(|it| it.contains("was edited"))
+}
+
+#[test]
+fn edit_stops_a_file_until_it_is_undone() {
+    for edit in [
+        "sed -i s/^10000/90000/ a.log",
+        "sed -i s/15000/95000/ a.log",
+        "sed -i s/19999/x/ a.log",
+        "sed -i.bak /15000/d a.log",
+        "tail -n 100 saved > a.log",
+        "head -n 100 saved > a.log",
+        "mv a.log a.log~; sed s/10001/1/ saved > a.log",
+    ] {
+        within("an edit stops a file until it is undone", move || {
+            let mut rig = Rig::new();
+            rig.shell("seq 10000 19999 > a.log; cp a.log saved");
+            rig.start("*.log", "");
+            rig.status(|status| status.events == 10_000);
+            rig.shell(edit);
+            rig.status(is_edited);
+            rig.while_down(|rig| rig.shell("echo 0 >> a.log; echo 1 > b.log"));
+            rig.status(|status| is_edited(status) && status.events == 1);
+            rig.shell("echo 2 >> saved; mv saved a.log");
+            rig.status(|status| status.state == InputState::Running);
+            let all = events(rig.pipeline.as_ref().expect("it runs"), 10_002);
+            assert_eq!(all[9_999..], ["19999", "1", "2"], "{edit}");
+        });
+    }
+}
+
+#[test]
+fn edited_file_stays_stopped_through_rotation_and_is_new_once_it_was_moved_away() {
+    within("an edited file stays stopped through rotation", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "1\n2\n");
+        rig.start("a.log", "");
+        rig.expect(&["1", "2"]);
+        rig.while_down(|rig| rig.shell(r"printf '1\n3\n' > a.log"));
+        rig.status(is_edited);
+        rig.shell("mv a.log a.log.1; gzip a.log.1; echo 4 > a.log");
+        rig.expect(&["1", "2", "4"]);
+        rig.status(|status| is_edited(status) && status.problems[0].starts_with("a.log.1.gz"));
+        rig.shell("mv a.log.1.gz ..");
+        rig.status(|status| status.state == InputState::Running);
+        rig.shell("mv ../a.log.1.gz .");
+        rig.expect(&["1", "2", "4", "1", "3"]);
+    });
+}
+
+#[test]
+fn same_lines_under_the_same_name_are_reported() {
+    within("the same lines under the same name are reported", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "1\n");
+        rig.start("a*.log", "");
+        rig.expect(&["1"]);
+        rig.shell("cp a.log new; touch -t 202001010000 new; mv new a.log");
+        rig.status(|status| status.skipped == 1);
+        rig.shell("cp a.log a-2.log");
+        rig.status(|status| status.skipped == 2);
+        rig.append("a.log", "2\n");
+        rig.expect(&["1", "2"]);
+    });
+}
+
+#[test]
+fn restored_files_resume_in_their_new_inodes() {
+    within("restored files resume in their new inodes", || {
+        let mut rig = Rig::new();
+        rig.shell("echo 0 > a.log.9; echo 1 > a.log");
+        rig.start("a.log", "");
+        rig.expect(&["1"]);
+        rig.shell("mv a.log a.log.2; gzip a.log.2; echo 2 > a.log");
+        rig.expect(&["1", "2"]);
+        rig.while_down(|rig| rig.shell("mkdir ../old; mv a.* ../old; cp ../old/* .; echo 3 >> a.log"));
+        rig.expect(&["1", "2", "3"]);
+        rig.append("a.log", "4\n");
+        rig.expect(&["1", "2", "3", "4"]);
+    });
+}
+
+#[test]
+fn short_copy_that_appears_with_the_truncation_is_not_read_again() {
+    within("a short copy that appears with the truncation isn't read again", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "start\n1\n2\n");
+        rig.start("a.log", "format: text");
+        rig.expect(&["start", "1", "2"]);
+        rig.while_down(|rig| rig.shell(r"head -n 2 a.log | gzip > a.log.1.gz; printf 'start\n3\n' > a.log"));
+        rig.expect(&["start", "1", "2", "start", "3"]);
+    });
+}
+
+#[test]
+fn archive_beside_the_directory_is_found_and_another_programs_is_not() {
+    within("an archive beside the directory is found, and another program's isn't", || {
+        let mut rig = Rig::new();
+        rig.shell("mkdir app old other; echo 1 > app/a.log; echo 0 > other/a.log");
+        rig.start("app/a.log", "");
+        rig.expect(&["1"]);
+        rig.while_down(|rig| {
+            rig.shell("seq 1 -1 0 > other/a.log.1; echo 2 >> app/a.log; gzip < app/a.log > old/a.log.2.gz");
+            rig.shell("echo 3 > old/a.log.1; echo 4 > app/a.log");
+        });
+        rig.expect(&["1", "2", "3", "4"]);
     });
 }
 

@@ -1,17 +1,18 @@
-//! The content of a file, independent of its name, inode and compression.
+//! The bytes of a file, whether it is compressed or not.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use crc32c::crc32c;
 use serde::{Deserialize, Serialize};
 
 use crate::inputs::memory::decompress;
 
 /// The number of bytes at each end of a file that its fingerprint covers.
-const SAMPLE_BYTES: u64 = 16 << 10;
+pub(super) const SAMPLE_BYTES: u64 = 16 << 10;
 
 /// Identifies the first `length` bytes of a file's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,21 +23,35 @@ pub(super) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Returns the checksum of the first `SAMPLE_BYTES`, or of all bytes if there are fewer. Fingerprints
-    /// that match by `begins_like` have the same checksum, so it can serve as a key to look them up.
-    pub(super) fn first_block_checksum(&self) -> u32 {
-        self.head
+    /// Whether the fingerprints prove that neither file is the beginning of the other.
+    pub(super) fn contradicts(&self, other: &Self) -> bool {
+        self.length.min(other.length) >= SAMPLE_BYTES && self.head != other.head
     }
 
-    /// Whether both files begin with the same full block of `SAMPLE_BYTES`. This suggests, but doesn't prove,
-    /// that one file is a prefix of the other.
-    pub(super) fn begins_like(&self, other: &Self) -> bool {
-        self.length.min(other.length) >= SAMPLE_BYTES && self.head == other.head
+    pub(super) fn has_head_of(&self, other: &Self) -> bool {
+        self.head == other.head
     }
 }
 
-/// An open file, decompressed and without leading zeros. Leading zeros appear when a file is truncated while
-/// a writer has it open without `O_APPEND`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Summary {
+    pub(super) fingerprint: Fingerprint,
+    /// The checksum of the last line, unless that is only punctuation, which unrelated JSON files share.
+    pub(super) last_line: Option<u32>,
+}
+
+impl Summary {
+    fn new(length: u64, head: &[u8], tail: &[u8]) -> Self {
+        let line = tail.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+        Self {
+            fingerprint: Fingerprint { length, head: crc32c(head), tail: crc32c(tail) },
+            last_line: line.iter().any(u8::is_ascii_alphanumeric).then(|| crc32c(line)),
+        }
+    }
+}
+
+/// An open file, decompressed and without leading zeros. Those appear when a file is truncated while a writer
+/// has it open without `O_APPEND`.
 #[derive(Debug)]
 pub(super) struct Content {
     pub(super) file: Arc<File>,
@@ -46,34 +61,25 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Detects whether `file` is compressed, and measures its *hole*: the zeros at its start. A truncation
-    /// leaves such zeros if the writer continues at its old offset.
     pub(super) fn new(file: Arc<File>) -> io::Result<Self> {
         let from = |offset| FileReader { file: Arc::clone(&file), offset };
-        // `decompress` is called here only to detect the format. Its reader is dropped.
         let is_compressed = decompress(from(0))?.is_compressed;
         let mut hole = 0;
-        // `has_hole` looks only at the first two bytes.
         if has_hole(&mut BufReader::with_capacity(2, from(0)))? {
-            // The leading zeros may be a sparse hole of several gigabytes. Skip it with `SEEK_DATA`, which
-            // most file systems support. Then read past the remaining zeros, or past all of them if the seek
-            // has failed.
+            // The zeros may be gigabytes. Most file systems can skip them.
             let sparse_bytes = rustix::fs::seek(&*file, rustix::fs::SeekFrom::Data(0)).unwrap_or(0);
-            let remaining_zeros = skip_zeros(&mut BufReader::new(from(sparse_bytes)))?;
-            hole = sparse_bytes + remaining_zeros;
+            hole = sparse_bytes + skip_zeros(&mut BufReader::new(from(sparse_bytes)))?;
         }
         Ok(Self { file, is_compressed, hole })
     }
 
-    /// Returns a reader that starts at `offset` in the content, that is, after decompression and without the
-    /// leading zeros. A compressed file is decompressed from its start to get there.
+    /// Returns a reader that starts at `offset`. A compressed file is decompressed up to there.
     pub(super) fn reader(&self, offset: u64) -> io::Result<Box<dyn Read + Send>> {
         let from = |offset| FileReader { file: Arc::clone(&self.file), offset };
         if !self.is_compressed {
             return Ok(Box::new(from(self.hole + offset)));
         }
         let mut reader = BufReader::new(decompress(from(0))?.reader);
-        // `self.hole` is for plain files. Here, any leading zeros show only after decompression.
         if has_hole(&mut reader)? {
             skip_zeros(&mut reader)?;
         }
@@ -82,81 +88,71 @@ impl Content {
     }
 
     /// Returns up to `length` bytes.
-    pub(super) fn read(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(length as usize);
-        self.reader(offset)?.take(length).read_to_end(&mut bytes)?;
-        Ok(bytes)
+    pub(super) fn read(&self, offset: u64, length: u64) -> io::Result<Bytes> {
+        read_chunk(&mut self.reader(offset)?, length)
     }
 
-    /// Returns a fingerprint of the content, up to a limit that depends on the kind of file:
-    ///
-    /// - Plain: the offset `disk_bytes` in the file, where leading zeros (`self.hole`) count too.
-    /// - Compressed: the first `max_decompressed_bytes` of the content.
-    pub(super) fn fingerprint(
-        &self,
-        disk_bytes: u64,
-        max_decompressed_bytes: u64,
-    ) -> io::Result<Fingerprint> {
-        if self.is_compressed {
-            return self.compressed_fingerprint(max_decompressed_bytes);
-        }
-        let length = disk_bytes.saturating_sub(self.hole);
-        let sample_length = length.min(SAMPLE_BYTES);
-        let tail_offset = length - sample_length;
-        let head = crc32c(&self.read(0, sample_length)?);
-        let tail = crc32c(&self.read(tail_offset, sample_length)?);
-        Ok(Fingerprint { length, head, tail })
-    }
-
-    /// Returns the fingerprint of the first `max_bytes` of a compressed file's content. Such a file can only
-    /// be read from its start, so all those bytes are read.
-    fn compressed_fingerprint(&self, max_bytes: u64) -> io::Result<Fingerprint> {
-        const CHUNK_BYTES: u64 = 16 * SAMPLE_BYTES;
-        let mut reader = self.reader(0)?.take(max_bytes);
-        // A sliding window with the last `SAMPLE_BYTES` that were read. Its first checksum is `head`, and its
-        // last one is `tail`.
-        let mut sample = Vec::new();
-        let mut length = append_up_to(SAMPLE_BYTES, &mut reader, &mut sample)?;
-        let head = crc32c(&sample);
-        loop {
-            let appended = append_up_to(CHUNK_BYTES, &mut reader, &mut sample)?;
-            if appended == 0 {
-                return Ok(Fingerprint { length, head, tail: crc32c(&sample) });
+    /// Summarizes the first `disk_bytes` of a plain file, or the first `max_bytes` of a compressed file's
+    /// content. Fails with [`ErrorKind::NotFound`] if a plain file has become shorter.
+    pub(super) fn summarize(&self, disk_bytes: u64, max_bytes: u64) -> io::Result<Summary> {
+        if !self.is_compressed {
+            let length = disk_bytes.saturating_sub(self.hole);
+            let sample = length.min(SAMPLE_BYTES);
+            let (head, tail) = (self.read(0, sample)?, self.read(length - sample, sample)?);
+            if head.len().min(tail.len()) < sample as usize {
+                return Err(ErrorKind::NotFound.into());
             }
-            length += appended;
-            // This can't underflow: more bytes have followed the head, so the head had all `SAMPLE_BYTES`.
-            let excess = sample.len() - SAMPLE_BYTES as usize;
-            sample.drain(..excess);
+            return Ok(Summary::new(length, &head, &tail));
+        }
+        let mut reader = self.reader(0)?.take(max_bytes);
+        let head = read_chunk(&mut reader, SAMPLE_BYTES)?;
+        let (mut length, mut tail) = (head.len() as u64, head.to_vec());
+        loop {
+            let added = reader.by_ref().take(16 * SAMPLE_BYTES).read_to_end(&mut tail)?;
+            if added == 0 {
+                return Ok(Summary::new(length, &head, &tail));
+            }
+            length += added as u64;
+            tail.drain(..added);
         }
     }
 
     /// Whether the content begins with the fingerprinted bytes, judged by the samples at both their ends.
     pub(super) fn starts_with(&self, fingerprint: &Fingerprint) -> io::Result<bool> {
-        let sample_length = fingerprint.length.min(SAMPLE_BYTES);
-        let tail_offset = fingerprint.length - sample_length;
-        Ok(self.has_sample(0, sample_length, fingerprint.head)?
-            && self.has_sample(tail_offset, sample_length, fingerprint.tail)?)
+        let length = fingerprint.length.min(SAMPLE_BYTES);
+        let has_sample = |offset, checksum| {
+            self.read(offset, length).map(|it| it.len() as u64 == length && crc32c(&it) == checksum)
+        };
+        Ok(has_sample(0, fingerprint.head)? && has_sample(fingerprint.length - length, fingerprint.tail)?)
     }
 
-    /// Whether the content has `length` bytes at `offset`, with this checksum.
-    fn has_sample(&self, offset: u64, length: u64, checksum: u32) -> io::Result<bool> {
-        let sample = self.read(offset, length)?;
-        Ok(sample.len() as u64 == length && crc32c(&sample) == checksum)
+    /// Whether any line has this [checksum](Summary::last_line).
+    pub(super) fn has_line(&self, checksum: u32) -> io::Result<bool> {
+        let (mut reader, mut line) = (BufReader::new(self.reader(0)?), Vec::new());
+        while reader.by_ref().take(SAMPLE_BYTES).read_until(b'\n', &mut line)? > 0 {
+            if crc32c(line.trim_ascii_end()) == checksum {
+                return Ok(true);
+            }
+            line.clear();
+        }
+        Ok(false)
     }
 }
 
-/// Appends up to `max_bytes` from `reader` to `bytes`, and returns how many there were.
-fn append_up_to(max_bytes: u64, reader: impl Read, bytes: &mut Vec<u8>) -> io::Result<u64> {
-    Ok(reader.take(max_bytes).read_to_end(bytes)? as u64)
+/// Reads up to `max_bytes`. The chunk is empty at the end of the file.
+pub(super) fn read_chunk(reader: &mut impl Read, max_bytes: u64) -> io::Result<Bytes> {
+    let mut chunk = Vec::with_capacity(max_bytes as usize);
+    reader.take(max_bytes).read_to_end(&mut chunk)?;
+    chunk.shrink_to_fit();
+    Ok(chunk.into())
 }
 
-/// Whether the file begins with two zero bytes. One isn't enough, because a UTF-16 file may begin with a zero
-/// byte.
+/// One zero isn't enough, because a UTF-16 file may begin with one.
 fn has_hole(reader: &mut impl BufRead) -> io::Result<bool> {
     Ok(reader.fill_buf()?.starts_with(&[0, 0]))
 }
 
-/// Consumes the zero bytes at the reader's position, and returns how many there were.
+/// Consumes the zeros at the reader's position, and returns how many there were.
 fn skip_zeros(reader: &mut impl BufRead) -> io::Result<u64> {
     let mut skipped = 0;
     loop {

@@ -1,11 +1,6 @@
 //! What an input stores about its files. `docs/reference/formats.md` describes the format.
-//!
-//! A `Known` stands for a file's content, which may move to another name or inode when a log is rotated. An
-//! `Entry` is a file that the current scan has found. A *fingerprint* is the length of some content, with
-//! checksums of its first and last bytes. The positions that this program's *first release* stored lack
-//! several fields.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::time::{Instant, SystemTime};
@@ -16,14 +11,14 @@ use serde::{Deserialize, Serialize};
 
 use super::content::Fingerprint;
 use super::entry::{Entry, FileId, Time, Version, time};
-use super::listing::{Archive, without_rotation_suffix};
+use super::names::{originals, without_rotation_suffix};
 use crate::auth::digest;
 use crate::inputs::reading::checksum;
 
 /// How many files are remembered after they are gone.
 const MAX_GONE_FILES: usize = 1_000;
 
-/// The content of one file, whatever its current name, and how far it has been read.
+/// One file, through all its names and copies, and how far it has been read.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Known {
     /// The file's number in the ids of its events.
@@ -36,380 +31,222 @@ pub(super) struct Known {
     pub(super) id: FileId,
     #[serde(default)]
     pub(super) version: Version,
-    /// The length and SHA-256 of the file's first bytes.
-    pub(super) head: (usize, String),
-    /// Identifies a copy that is shorter than `head`. Releases up to dd7a798a don't store it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    first_line: Option<FirstLines>,
-    /// The first line alone may be a header, which all files have.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    first_two_lines: Option<FirstLines>,
-    /// The fingerprint is stored before the bytes are read, so it covers every byte that may have been
-    /// published. Positions stored by the first release have no fingerprint.
-    #[serde(default)]
+    /// It is stored before the bytes are read, so it covers every byte that may have been published.
     pub(super) fingerprint: Option<Fingerprint>,
+    /// The format of release 63fbeac has these two instead of a fingerprint: the length and SHA-256 of the
+    /// first bytes, and the size on disk when the file was last read to its end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    head: Option<(u64, String)>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    size: Option<u64>,
+    /// The formats up to release c84ff10 have none.
+    pub(super) marks: Option<Marks>,
     /// Reading resumes at this byte, after this many lines.
     pub(super) offset: u64,
     pub(super) lines: u64,
-    /// The number of bytes that were already read, in a format that can't resume at an offset, such as CSV.
-    /// After a restart, the decoder rereads these bytes without publishing their events again.
+    /// In a format that can't resume at an offset, such as CSV: the bytes that a restart decodes again.
     #[serde(default)]
     pub(super) replay: u64,
     /// The count and checksum of the events before the offset, or in the replayed bytes.
     pub(super) events: u64,
-    #[serde(default)]
     pub(super) checksum: Option<u32>,
-    /// The number of events that are published.
+    /// The number of published events. It is above `events` if the position lags.
     pub(super) published: u64,
-    /// The count and checksum of the events that had been published when reading paused.
-    #[serde(default)]
+    /// The count and checksum of the published events.
     pub(super) published_checksum: Option<(u64, u32)>,
-    /// The CSV schema inferred from this file, and the schema that the previous file had when this file was
-    /// started.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The columns of this CSV file, and those that its predecessor had when this file was begun.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) schema: Option<Schema>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) inherited: Option<Schema>,
-    /// The file's size on disk when it was last read to the end.
-    pub(super) size: u64,
-    /// Whether the file is skipped because it predates the input or is a copy.
+    /// Whether the file is never read, because it predates the input or is a copy.
     pub(super) is_left_out: bool,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) copy_of: Option<u64>,
-    /// Whether reading has stopped at an error in the content.
     #[serde(default, rename = "is_wrong")]
     pub(super) has_invalid_content: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) edit: Option<Edit>,
+    /// Whether the input has stopped waiting for the file to reappear.
     #[serde(default)]
     pub(super) is_gone: bool,
-    /// Whether another file has taken this file's name.
+    /// Whether another file has taken its name.
     #[serde(default)]
     pub(super) is_replaced: bool,
-    /// Whether a file of a pattern is gone only for a new leader that has never had it. Other servers may have a copy.
+    /// Whether it is gone only for a leader that has never had it. Other servers may have a copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_elsewhere: bool,
-    /// When the file went missing. Set only while the file may still reappear.
+    /// Whether a former leader may have read the file, and this server's copy may still turn up.
+    #[serde(skip)]
+    pub(super) is_expected: bool,
+    /// Whether a scan has found the file since the input last started.
+    #[serde(skip)]
+    pub(super) was_seen: bool,
     #[serde(skip)]
     pub(super) missing_since: Option<Instant>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct FirstLines {
-    bytes: usize,
-    checksum: u32,
+/// Checksums from both ends of a file. An edited file still has some of them, and a new one has none.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Marks {
+    pub(super) first_events: Vec<u32>,
+    pub(super) last_line: Option<u32>,
 }
 
-impl FirstLines {
-    /// Returns the length and the checksum of the first `count` lines of `start`, or `None` if fewer lines
-    /// end in these bytes.
-    fn of(start: &[u8], count: usize) -> Option<Self> {
-        let mut line_feeds = (0..start.len()).filter(|at| start[*at] == b'\n');
-        let last_line_feed = line_feeds.nth(count - 1)?;
-        let bytes = last_line_feed + 1;
-        Some(Self { bytes, checksum: crc32c::crc32c(&start[..bytes]) })
-    }
+/// Why a file no longer begins with the events that were published from it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Edit {
+    Changed,
+    /// It ends too early, so appending may still restore it.
+    Cut,
 }
 
 impl Known {
-    fn head_bytes(&self) -> usize {
-        let (bytes, _) = self.head;
-        bytes
-    }
-
-    /// Whether a file whose first bytes are `start` begins like this known file. Returns `None` if `start` is
-    /// too short to tell.
-    pub(super) fn has_head(&self, start: &[u8]) -> Option<bool> {
-        let (head_bytes, sha256) = &self.head;
-        match start.get(..*head_bytes) {
-            Some(head) => Some(digest(head) == *sha256),
-            // `start` is shorter than the stored head, so it can prove a difference, but not a match.
-            None if self.differs_in_first_lines(start) => Some(false),
-            None => None,
-        }
-    }
-
-    /// Whether `start` is known to differ from this content in its first or second line.
-    fn differs_in_first_lines(&self, start: &[u8]) -> bool {
-        let differs = |stored: Option<FirstLines>, count: usize| {
-            // If either side lacks these lines, there is nothing to compare.
-            let (Some(stored), Some(found)) = (stored, FirstLines::of(start, count)) else { return false };
-            stored != found
-        };
-        differs(self.first_line, 1) || differs(self.first_two_lines, 2)
-    }
-
-    /// Whether `entry`, whose first bytes are `start`, may be an incomplete copy of this content. After a
-    /// failover, the new leader may have only the beginning of a file that the former leader has read.
-    pub(super) fn may_begin_with(&self, start: &[u8], entry: &Entry) -> bool {
-        if let Some(begins_alike) = self.has_head(start) {
-            return begins_alike;
-        }
-        // `start` is too short to tell, so guess from the inode. With the same inode, `entry` is probably the
-        // original file after a truncation. The guess can be wrong, because a cloned disk has the same
-        // inodes.
-        let looks_truncated = self.id.is_same(&entry.id);
-        !looks_truncated
-    }
-
-    /// Whether a new leader should expect to find a copy of this file, because a former leader might have
-    /// read the file and might still have it.
-    pub(super) fn is_inheritable(&self) -> bool {
-        // The input skips this file.
-        if self.is_left_out {
-            return false;
-        }
-        if !self.is_gone {
-            return true;
-        }
-        // `is_elsewhere` is set when a leader that never had the file marks it as gone. An earlier leader
-        // might then still have the file, unless a different file has taken its name (`is_replaced`).
-        self.is_elsewhere && !self.is_replaced
-    }
-
-    /// Returns the number of bytes at the start of the file whose events have all been handled. Publishing
-    /// resumes after these bytes.
+    /// Returns the number of bytes at the start of the file whose events have all been handled.
     pub(super) fn consumed(&self) -> u64 {
-        // A format that can't resume at an offset, such as CSV, keeps its progress in `replay` instead.
         self.offset.max(self.replay)
     }
 
-    /// Returns the length of the content when its fingerprint was taken. Without a fingerprint, returns a
-    /// lower bound: the bytes that were read, or the length of `head` if that is greater.
+    /// Returns the length of the content at the last scan, or a lower bound if there is no fingerprint.
     pub(super) fn length(&self) -> u64 {
-        self.fingerprint.map_or(self.consumed().max(self.head_bytes() as u64), |it| it.length)
+        let head_bytes = self.head.as_ref().map_or(0, |(bytes, _)| *bytes);
+        self.fingerprint.map_or(self.consumed().max(head_bytes), |it| it.length)
     }
 
-    /// Whether nothing is left to read, because the file is skipped or was read to its end without an error.
     pub(super) fn is_read(&self) -> bool {
-        self.is_left_out || !self.has_invalid_content && self.consumed() >= self.length()
+        self.is_left_out || (!self.has_invalid_content && self.consumed() >= self.length())
     }
 
-    /// Whether the file `entry` begins with the content that this record describes. More bytes may follow.
+    /// Returns the names that the file has or may have had. Only under these, and their rotated forms, can
+    /// another inode hold this file.
+    pub(super) fn names(&self) -> impl Iterator<Item = String> {
+        [self.name.clone(), self.origin.clone()].into_iter().chain(originals(&self.origin))
+    }
+
+    /// Whether `entry` is in this file's inode, whatever its content is now.
+    pub(super) fn has_inode_of(&self, entry: &Entry) -> bool {
+        // Without birth times, an inode may have been reused by a file with the same content.
+        let may_be_reused = entry.id.created.is_none()
+            && self.version != entry.version
+            && (self.is_gone || (self.name != entry.name && self.version.size == entry.version.size));
+        self.id.is_same(&entry.id) && !may_be_reused && !(self.is_gone && self.is_replaced)
+    }
+
+    /// Whether `entry` begins with all the bytes that are known of this file.
     pub(super) fn is_continued_by(&self, entry: &Entry) -> io::Result<bool> {
-        // Compare the first bytes. If none are recorded, every file would match, so count that as a mismatch.
-        let has_same_head = self.head_bytes() > 0 && self.has_head(entry.start()?) == Some(true);
-        if !has_same_head {
-            return Ok(false);
-        }
-        match &self.fingerprint {
-            Some(fingerprint) => entry.starts_with(fingerprint),
-            // This program's first release stored no fingerprint, so only check that nothing was cut off.
-            None => {
-                // `self.size` is the size on disk when the file was last read to its end.
-                let has_same_size_on_disk = entry.version.size == self.size;
-                Ok(has_same_size_on_disk || entry.fingerprint()?.length >= self.length())
-            }
+        match (&self.fingerprint, &self.head) {
+            (Some(fingerprint), _) => entry.open()?.starts_with(fingerprint),
+            (None, Some((bytes @ 1.., sha256))) => Ok(digest(&entry.open()?.read(0, *bytes)?) == *sha256
+                && (self.size == Some(entry.version.size) || entry.length()? >= self.length())),
+            (None, _) => Ok(false),
         }
     }
 
-    /// Updates this record after its content was found in the file `entry`, which has this `fingerprint`.
-    /// `entry` can be another file, or the same file after it has grown.
-    pub(super) fn move_to(&mut self, entry: &Entry, fingerprint: Fingerprint) -> io::Result<()> {
-        let start = entry.start()?;
-        // Record the first bytes, by which the file is recognized. The file may have grown since its
-        // fingerprint was taken, so record no more bytes than the fingerprint covers.
-        let head_bytes = start.len().min(fingerprint.length as usize);
-        self.set_head(&start[..head_bytes]);
-        if self.was_read_by_first_release(entry) {
-            // The program's first release has read the whole file. Record that in `replay`, the number of
-            // bytes whose events aren't published again.
+    /// Records that `entry`, with this fingerprint, is the file now.
+    pub(super) fn move_to(&mut self, entry: &Entry, fingerprint: Option<Fingerprint>) {
+        // In the format of 63fbeac, only an unchanged size shows that all of an archive was read.
+        let is_all_read =
+            self.fingerprint.is_none() && self.size == Some(entry.version.size) && !self.has_invalid_content;
+        if is_all_read && let Some(fingerprint) = fingerprint {
             self.replay = fingerprint.length;
         }
-        self.fingerprint = Some(fingerprint);
-        self.version = entry.version;
-        self.found_as(entry);
-        Ok(())
+        (self.head, self.size, self.fingerprint) = (None, None, fingerprint);
+        (self.id, self.version) = (entry.id, entry.version);
     }
 
-    /// Stores the checksums by which `has_head` recognizes these first bytes.
-    fn set_head(&mut self, head: &[u8]) {
-        self.head = (head.len(), digest(head));
-        self.first_line = FirstLines::of(head, 1);
-        self.first_two_lines = FirstLines::of(head, 2);
-    }
-
-    /// Whether this program's first release stored this record, and had read all of `entry` without an error.
-    fn was_read_by_first_release(&self, entry: &Entry) -> bool {
-        // That release stored no fingerprint.
-        let is_from_first_release = self.fingerprint.is_none();
-        // `self.size` is the size on disk when the file was last read to its end. For a compressed file, an
-        // unchanged size is the only sign that all of the file was read.
-        let has_same_size = entry.version.size == self.size;
-        is_from_first_release && has_same_size && !self.has_invalid_content
-    }
-
-    /// Records that the file is present, with the name and the id of `entry`.
-    pub(super) fn found_as(&mut self, entry: &Entry) {
-        // The input can keep a file open after the file is deleted or renamed (`is_held`). `entry.name` may
-        // then still be the file's old name.
-        let has_lost_name = self.name == entry.name && entry.is_held();
-        if !has_lost_name {
-            // The file owns `entry.name`, so it no longer counts as replaced by another file.
-            self.is_replaced = false;
-        }
-        self.name.clone_from(&entry.name);
-        self.id = entry.id;
-        self.is_gone = false;
-        self.missing_since = None;
-        self.is_elsewhere = false;
-    }
-
-    /// Counts the file's events up to and including `index` as published. A restart has found that event,
-    /// with this `payload`, in the stream.
+    /// Counts the events up to `index` as published, because a restart has found that one in the stream.
     pub(super) fn note_recovered(&mut self, index: u64, payload: &[u8]) {
         self.published = self.published.max(index + 1);
-        // Update `published_checksum` too. If the user has corrected an error in the file meanwhile, the file
-        // is recognized only by that checksum.
-        let (covered_events, old_checksum) = self.published_checksum.unwrap_or_default();
-        // The checksum covers the events `0..covered_events`, and can only be extended by the next one.
-        let is_next_event = index == covered_events;
-        if is_next_event {
-            let new_checksum = checksum(old_checksum, std::iter::once(payload));
-            self.published_checksum = Some((covered_events + 1, new_checksum));
+        let (count, before) = self.published_checksum.unwrap_or_default();
+        if index == count {
+            self.published_checksum = Some((count + 1, checksum(before, std::iter::once(payload))));
         }
     }
 
-    /// Resets the position, so that the file is read again from its start. `published` stays, so the events
-    /// that are already published will be skipped.
+    /// Makes reading begin again at the file's start. It will pass over the published events.
     pub(super) fn rewind(&mut self) {
-        self.offset = 0;
-        self.lines = 0;
-        self.replay = 0;
-        self.events = 0;
-        self.size = 0;
-        self.fingerprint = None;
+        (self.offset, self.lines, self.replay, self.events, self.size) = (0, 0, 0, 0, None);
     }
 }
 
-/// All files that an input has seen, in the order of their numbers.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+/// A directory into which the input's files are rotated.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Archive {
+    pub(super) directory: PathBuf,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct AllKnown {
-    /// The `published` counts are complete up to this stream sequence. After a restart, the input scans the
-    /// stream from here to find the events that it published later.
+    /// The `published` counts are complete up to this sequence of the stream.
     pub(super) sequence: Sequence,
     next: u64,
+    /// In the order of their numbers.
     pub(super) files: Vec<Known>,
     /// When the input first started.
-    #[serde(default)]
+    #[serde(default = "now")]
     pub(super) since: Time,
     #[serde(default)]
     pub(super) archives: Vec<Archive>,
-    /// Directories that aren't searched, because they hold another program's files with the same names as
-    /// this input's files.
+    /// Directories that hold another program's files with the same names.
     #[serde(default)]
     pub(super) foreign: BTreeSet<PathBuf>,
-    /// The indices of the files, keyed by origin without the rotation suffix. This map is built on first use.
-    #[serde(skip)]
-    families: Option<HashMap<String, Vec<usize>>>,
+}
+
+fn now() -> Time {
+    time(SystemTime::now())
 }
 
 impl AllKnown {
-    /// Returns the state of an input that has seen no file yet.
     pub(super) fn new() -> Self {
-        // `next` is the number for the next new file, and becomes part of the ids of that file's events. The
-        // stream drops an event with a repeated id. So start at the current time, above any number that an
-        // earlier input of the same name has used.
-        let now_micros = time(SystemTime::now()) / 1_000;
-        Self { next: now_micros, ..Self::default() }
+        // The stream drops an event with a repeated id. So the numbers start at the current time, above any
+        // that an earlier input of the same name has used.
+        let (since, foreign) = (now(), BTreeSet::new());
+        Self { sequence: 0, next: since / 1_000, files: Vec::new(), since, archives: Vec::new(), foreign }
     }
 
-    /// Fills in the fields that this program's first release didn't store. Call this before any file's
-    /// `published` count changes, because it copies that count.
+    /// Fills in what the format of 63fbeac lacks. This must come before any `published` count changes.
     pub(super) fn migrate(&mut self) {
-        // Only the first release stored no `origin`.
-        let from_first_release = self.files.iter_mut().filter(|known| known.origin.is_empty());
-        for known in from_first_release {
+        for known in self.files.iter_mut().filter(|known| known.origin.is_empty()) {
             known.origin.clone_from(&known.name);
-            // A format such as CSV has no offset, so only `size` shows that the file was read to its end.
-            let was_read_without_offset = known.offset == 0 && known.size > 0 && !known.has_invalid_content;
-            if was_read_without_offset {
-                // Such a format keeps its progress in `replay`, the bytes that were read, and in `events`,
-                // the number of events in those bytes.
-                known.replay = known.size;
-                known.events = known.published;
+            // A format such as CSV has no offset, so only `size` shows that the file was read.
+            if let (0, Some(size @ 1..), false) = (known.offset, known.size, known.has_invalid_content) {
+                (known.replay, known.events) = (size, known.published);
             }
         }
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<&Known> {
-        let index = self.files.binary_search_by_key(&number, |known| known.number).ok()?;
-        Some(&self.files[index])
+    pub(super) fn position(&self, number: u64) -> Option<usize> {
+        self.files.binary_search_by_key(&number, |known| known.number).ok()
     }
 
-    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Known> {
-        let index = self.files.binary_search_by_key(&number, |known| known.number).ok()?;
-        Some(&mut self.files[index])
-    }
-
-    /// Returns the names under which files were found first.
-    pub(super) fn origins(&self) -> HashSet<&str> {
-        self.files.iter().map(|known| known.origin.as_str()).collect()
-    }
-
-    /// Moves the CSV schema of a log's previous file to the unread file `number`. Returns whether it did.
-    ///
-    /// Some programs don't write the CSV header again after their log is rotated.
-    pub(super) fn inherit_schema(&mut self, number: u64) -> bool {
-        let Some(known) = self.get(number) else { return false };
-        let is_unread = known.published == 0 && known.consumed() == 0;
-        if !is_unread || known.inherited.is_some() {
-            return false;
-        }
-        // A family is a log and its rotations: the files with the same original name, apart from the suffix.
-        let family = without_rotation_suffix(&known.origin).to_owned();
-        let Some(schema) = self.take_newest_schema(&family, number) else { return false };
-        let known = self.get_mut(number).expect("it was just found");
-        // The log's next file will take over `known.schema`, which may change as this file is read.
-        known.schema = Some(schema.clone());
-        // `inherited` never changes. The decoder starts with it, so the file is always decoded the same way.
-        known.inherited = Some(schema);
-        true
-    }
-
-    /// Removes and returns the newest CSV schema in `family`, which is a log and its rotations. `heir` is the
-    /// number of the file that will get the schema.
-    fn take_newest_schema(&mut self, family: &str, heir: u64) -> Option<Schema> {
-        let files = &self.files;
-        let families = self.families.get_or_insert_with(|| indices_by_family(files));
-        let can_give_schema = |at: &usize| files[*at].number != heir && files[*at].schema.is_some();
-        let candidates = families[family].iter().copied().filter(can_give_schema);
-        let newest = candidates.max_by_key(|at| files[*at].version.modified)?;
-        self.files[newest].schema.take()
-    }
-
-    /// Adds a record for the file `entry`, and returns its index. The record has no head or fingerprint until
-    /// `Known::move_to` is called.
+    /// Adds a file, and returns its index.
     pub(super) fn add(&mut self, entry: &Entry) -> usize {
-        let mut known = Known { number: self.next, origin: entry.name.clone(), ..Known::default() };
-        known.found_as(entry);
-        known.version = entry.version;
+        let (name, origin) = (entry.name.clone(), entry.name.clone());
+        self.files.push(Known { number: self.next, name, origin, ..Known::default() });
         self.next += 1;
-        // `families` is a cache that is derived from `files`. Clear it, so that its next use rebuilds it.
-        self.families = None;
-        self.files.push(known);
         self.files.len() - 1
     }
 
-    /// Forgets the oldest of the files that no longer exist, until [`MAX_GONE_FILES`] of them are left.
-    pub(super) fn forget_oldest_gone_files(&mut self) {
-        // Removing files shifts the indices that this cache holds.
-        self.families = None;
-        let gone = self.files.iter().filter(|known| known.is_gone).count();
-        let mut surplus = gone.saturating_sub(MAX_GONE_FILES);
-        self.files.retain(|known| {
-            let is_forgotten = known.is_gone && surplus > 0;
-            if is_forgotten {
-                surplus -= 1;
-            }
-            !is_forgotten
-        });
+    /// For an unread file, returns the CSV columns of its log's previous file. Some programs write no header
+    /// after a rotation.
+    pub(super) fn schema_to_inherit(&self, index: usize) -> Option<Schema> {
+        let heir = &self.files[index];
+        if heir.published > 0 || heir.consumed() > 0 || heir.inherited.is_some() {
+            return None;
+        }
+        let log = without_rotation_suffix(&heir.origin);
+        let others = self.files.iter().filter(|it| it.schema.is_some() && it.origin.starts_with(log));
+        let related =
+            others.filter(|it| it.number != heir.number && without_rotation_suffix(&it.origin) == log);
+        related.max_by_key(|it| it.version.modified)?.schema.clone()
     }
-}
 
-/// Groups the indices of `files` by family, which is a file's original name without its rotation suffix.
-fn indices_by_family(files: &[Known]) -> HashMap<String, Vec<usize>> {
-    let mut families: HashMap<String, Vec<usize>> = HashMap::new();
-    for (at, known) in files.iter().enumerate() {
-        families.entry(without_rotation_suffix(&known.origin).to_owned()).or_default().push(at);
+    /// Forgets the oldest of the files that are gone. It also forgets those that were edited, so that moving
+    /// such a file away and back makes it a new one.
+    pub(super) fn forget_gone_files(&mut self) {
+        self.files.retain(|known| !known.is_gone || known.edit.is_none() || known.is_elsewhere);
+        let surplus = self.files.iter().filter(|known| known.is_gone).count().saturating_sub(MAX_GONE_FILES);
+        self.files.extract_if(.., |known| known.is_gone).take(surplus).for_each(drop);
     }
-    families
 }

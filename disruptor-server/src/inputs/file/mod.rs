@@ -1,27 +1,18 @@
 //! Reads files, and follows them as they grow and are rotated.
 //!
-//! Two rules ensure that each line is published exactly once. First, an event's id contains its file and its
-//! index in that file. The stored position may therefore lag, because after a restart the input finds the
-//! newer events in the stream. Second, a file's fingerprint is stored before its bytes are read, so after a
-//! restart the input recognizes the file under any name.
-//!
-//! | module | purpose |
-//! |---|---|
-//! | `content`, `entry` | one file: its bytes and fingerprint, its name and inode |
-//! | `listing` | finds the input's files |
-//! | `known`, `positions` | what is stored, and where |
-//! | `matching`, `index` | decides which known content each file has |
-//! | `scanner` | lists and matches until the result is consistent |
-//! | `tail` | reads one file |
-//! | `follower` | the input's thread |
+//! Two rules ensure that each line is published exactly once. First, an event's id contains its file's number
+//! and its index in that file. The stored position may therefore lag, because after a restart the input finds
+//! the newer events in the stream. Second, a file's number and fingerprint are stored before its bytes are
+//! read, so a restart recognizes every file that an id names.
 
 mod content;
 mod entry;
+mod events;
 mod follower;
-mod index;
 mod known;
 mod listing;
 mod matching;
+mod names;
 mod positions;
 mod scanner;
 mod tail;
@@ -31,7 +22,7 @@ use std::path::Path;
 use disruptor_api::{Code, FileInput, Problem};
 use follower::Follower;
 use glob::Pattern;
-use listing::has_pattern;
+use names::has_pattern;
 pub(crate) use positions::{
     POSITIONS_NOTE_PREFIX, copy_positions_to_notes, export_positions, import_positions,
 };

@@ -1,8 +1,4 @@
 //! Stores the read position of each file of an input.
-//!
-//! The positions of one input are an `AllKnown`, stored as JSON. A file with positions ends with a checksum,
-//! its *seal*. Beside it lies an empty file, its *witness*, which shows that the positions were written, so
-//! that their loss is noticed.
 
 use std::fs;
 use std::io::{self, ErrorKind};
