@@ -109,11 +109,14 @@ impl Log {
         self.begin();
     }
 
-    /// Begins a file whose predecessor has left no copy. With the same banner, it would count as an edit.
-    fn begin_unrelated(&mut self) {
+    /// Begins a file whose predecessor has left no copy. With the same banner, it would count as an edit. So
+    /// would a later file, if the input had missed this one.
+    fn begin_unrelated(&mut self, rng: &mut Rng, server: &(Process, SocketAddr)) {
         if self.format == "csv" {
             self.begin();
         }
+        self.write(rng);
+        self.verify(server);
     }
 
     fn end_line(&mut self) {
@@ -278,7 +281,7 @@ fn run_model(uses_logrotate: bool) {
                 (65, Some(server)) => {
                     log.verify(server);
                     log.truncate();
-                    log.begin_unrelated();
+                    log.begin_unrelated(&mut rng, server);
                     "empty"
                 }
                 (66, Some(server)) => {
@@ -286,7 +289,7 @@ fn run_model(uses_logrotate: bool) {
                     fs::remove_file(log.path()).expect("removed");
                     log.writer = None;
                     log.open();
-                    log.begin_unrelated();
+                    log.begin_unrelated(&mut rng, server);
                     "replace"
                 }
                 (67..70, Some(server)) if log.archives.len() > 1 => {

@@ -340,6 +340,22 @@ fn short_copy_that_appears_with_the_truncation_is_not_read_again() {
 }
 
 #[test]
+fn copy_with_only_a_header_hides_no_later_file() {
+    within("a copy with only a header hides no later file", || {
+        let mut rig = Rig::new();
+        rig.shell("echo n > a.csv");
+        rig.start("a.csv*", "");
+        let rows = [1, 2].map(|n| format!(r#"{{"n":{n}}}"#));
+        rig.shell("cp a.csv a.csv.1; echo 1 >> a.csv");
+        rig.expect(&[&rows[0]]);
+        rig.while_down(|rig| rig.shell(r"printf 'n\n2\n' > a.csv"));
+        rig.expect(&[&rows[0], &rows[1]]);
+        rig.while_down(|rig| rig.shell(r"printf 'n\n3\n' > new; mv new a.csv.1; echo 4 >> a.csv"));
+        rig.status(|status| status.events == 2);
+    });
+}
+
+#[test]
 fn archive_beside_the_directory_is_found_and_another_programs_is_not() {
     within("an archive beside the directory is found, and another program's isn't", || {
         let mut rig = Rig::new();

@@ -130,7 +130,8 @@ impl Known {
         let may_be_reused = entry.id.created.is_none()
             && self.version != entry.version
             && (self.is_gone || (self.name != entry.name && self.version.size == entry.version.size));
-        self.id.is_same(&entry.id) && !may_be_reused && !(self.is_gone && self.is_replaced)
+        let was_emptied = self.is_gone && self.is_replaced;
+        self.id.is_same(&entry.id) && !may_be_reused && !was_emptied
     }
 
     /// Whether `entry` begins with all the bytes that are known of this file.

@@ -99,8 +99,11 @@ impl Scanner {
             let mut is_growing = false;
             match earlier.get(&entry.id) {
                 Some((version, cache)) if *version == entry.version => entry.cache = Arc::clone(cache),
-                Some((_, cache)) => is_growing = cache.is_damaged() && !rules.patience.is_zero(),
-                None => {}
+                Some((_, cache)) if cache.is_damaged() && !rules.patience.is_zero() => {
+                    // Once its source is gone, an archive is the only place where that file can be found.
+                    is_growing = !entry.is_rotated() || entry.path.with_extension("").exists();
+                }
+                _ => {}
             }
             self.caches.insert(entry.id, (entry.version, Arc::clone(&entry.cache)));
             !is_growing

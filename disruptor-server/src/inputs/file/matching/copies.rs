@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 use std::io::{self, ErrorKind};
 
 use super::edits::{begins_alike, has_place_of};
-use super::{MAX_LEFT_OUT_BYTES, Matcher};
+use super::{MAX_LEFT_OUT_BYTES, Matcher, Step};
 use crate::inputs::file::entry::Entry;
-use crate::inputs::file::events::first_events;
+use crate::inputs::file::events::{FIRST_EVENTS, first_events};
+use crate::inputs::file::known::Known;
 
 impl Matcher<'_> {
     /// Finds a rotated or left-out file again after a failover or a restore, which change all inodes.
@@ -55,43 +56,55 @@ impl Matcher<'_> {
     }
 
     /// Continues a file in its longest rotated or compressed copy.
-    pub(super) fn match_rotation(&mut self, file: usize) {
-        for at in self.possible_copies(file) {
-            self.attempt_copy(file, at, |it| {
-                let (known, entry) = (&it.all.files[file], &it.entries[at]);
-                let is_equal = known.length() == entry.length()?;
-                // Of a file that predates the input, only the beginning may be known.
-                let limit = if known.fingerprint.is_some() { MAX_LEFT_OUT_BYTES } else { 1 << 10 };
-                let may_grow = !known.is_left_out || (known.copy_of.is_none() && known.length() >= limit);
-                // A file with only a header is also the beginning of every other file's copy.
-                Ok((is_equal || may_grow)
-                    && known.is_continued_by(entry)?
-                    && (is_equal || it.find_original(at)?.is_none()))
-            });
+    pub(super) fn match_rotation(&mut self, file: usize, at: usize) -> io::Result<()> {
+        let (known, entry) = (&self.all.files[file], &self.entries[at]);
+        let is_equal = known.length() == entry.length()?;
+        // Of a file that predates the input, only the beginning may be known.
+        let limit = if known.fingerprint.is_some() { MAX_LEFT_OUT_BYTES } else { 1 << 10 };
+        let may_grow = !known.is_left_out || (known.copy_of.is_none() && known.length() >= limit);
+        // A file with only a header is also the beginning of every other file's copy.
+        if (is_equal || may_grow)
+            && known.is_continued_by(entry)?
+            && (is_equal || self.find_original(at)?.is_none())
+        {
+            self.hand_over(file, at)?;
         }
+        Ok(())
     }
 
-    /// Continues a file in a copy that lacks the lines which were written after the copying.
-    pub(super) fn match_short_copy(&mut self, file: usize) {
-        for at in self.possible_copies(file) {
-            self.attempt_copy(file, at, |it| {
-                let (known, entry) = (&it.all.files[file], &it.entries[at]);
-                if it.awaited.contains(&file)
-                    || known.has_inode_of(entry)
-                    || entry.length()? >= known.length()
-                {
-                    return Ok(false);
-                }
-                if it.file_of[at].is_some() {
-                    // On a new leader, an old copy doesn't show that the file itself won't turn up.
-                    return Ok(!known.is_expected);
-                }
-                let first = first_events(it.rules.input, known, entry)?;
-                Ok(!first.is_empty()
-                    && begins_alike(known, entry, &first)?
-                    && it.find_original(at)?.is_none())
-            });
+    /// Recognizes a copy that lacks the lines which were written after the copying.
+    pub(super) fn match_short_copy(&mut self, file: usize, at: usize) -> io::Result<()> {
+        let (known, entry) = (&self.all.files[file], &self.entries[at]);
+        let is_lost =
+            !known.is_left_out && (!known.is_gone || known.is_expected) && !self.awaited.contains(&file);
+        if !is_lost || known.has_inode_of(entry) || entry.length()? >= known.length() {
+            return Ok(());
         }
+        let first = first_events(self.rules.input, known, entry)?;
+        let is_copy = match self.file_of[at] {
+            // On a new leader, an old copy doesn't show that the file itself won't turn up.
+            Some(_) => !known.is_expected,
+            None => {
+                !first.is_empty() && begins_alike(known, entry, &first)? && self.find_original(at)?.is_none()
+            }
+        };
+        if !is_copy {
+            return Ok(());
+        }
+        // A copy that ends before the position mustn't become the file: its fingerprint could later match an
+        // unrelated file, whose lines before that position would be lost.
+        if entry.length()? > known.consumed()
+            && first.len() as u64 >= known.published.min(FIRST_EVENTS as u64)
+        {
+            return self.hand_over(file, at);
+        }
+        let number = known.number;
+        self.warn_if_truncated(file);
+        self.copied.insert(file);
+        if self.file_of[at].is_none() {
+            self.leave_out(at, Some(number));
+        }
+        Ok(())
     }
 
     /// If the entry has a rotated name, and is the beginning of another file of its log, returns that entry.
@@ -140,23 +153,31 @@ impl Matcher<'_> {
         found
     }
 
-    /// Continues a missing file in the entry, if `is_copy` accepts that.
-    fn attempt_copy(&mut self, file: usize, at: usize, is_copy: impl FnOnce(&Self) -> io::Result<bool>) {
-        if self.is_missing(file)
-            && let Err(error) =
-                is_copy(self).and_then(|is| if is { self.hand_over(file, at) } else { Ok(()) })
-        {
-            self.result.errors.insert(at, error);
+    /// Runs `step` for each of these files and each of its possible copies, while the file is missing.
+    pub(super) fn for_each_copy(&mut self, files: &[usize], step: Step<Self>) {
+        for &file in files {
+            for at in self.possible_copies(file) {
+                if self.is_missing(file)
+                    && let Err(error) = step(self, file, at)
+                {
+                    self.result.errors.insert(at, error);
+                }
+            }
+        }
+    }
+
+    fn warn_if_truncated(&mut self, file: usize) {
+        let Known { name, id, .. } = &self.all.files[file];
+        if self.entries.iter().any(|entry| entry.id == *id) {
+            let window = "lines written just before the truncation are lost unless they were copied first";
+            self.result.warnings.push(format!("{name} was truncated: {window}; rotate by renaming instead"));
         }
     }
 
     fn hand_over(&mut self, file: usize, at: usize) -> io::Result<()> {
+        self.warn_if_truncated(file);
         let known = &self.all.files[file];
-        let (name, kept) = (&known.name, self.entries[at].length()?.max(known.consumed()));
-        if self.entries.iter().any(|entry| entry.id == known.id) {
-            let window = "lines written just before the truncation are lost unless they were copied first";
-            self.result.warnings.push(format!("{name} was truncated: {window}; rotate by renaming instead"));
-        }
+        let (name, kept) = (&known.name, self.entries[at].length()?);
         if let lost @ 1.. = known.length().saturating_sub(kept) {
             self.result.skipped.push(format!("{name} is gone, and its copy lacks the last {lost} bytes"));
         }

@@ -36,7 +36,8 @@ impl Matcher<'_> {
         let has_place = self.may_be_edited_into(file, at);
         // A new leader may be behind with its rotations, so its copy can still have the file's earlier name.
         let is_expected = known.is_expected && !known.is_left_out && !entry.is_rotated();
-        if !has_place && !(is_expected && self.is_missing(file)) {
+        let is_candidate = has_place || (is_expected && self.is_missing(file));
+        if !is_candidate {
             return Ok(());
         }
         let first = first_events(self.rules.input, known, entry)?;
@@ -82,6 +83,7 @@ impl Matcher<'_> {
     pub(super) fn match_edit(&mut self, file: usize, at: usize) -> io::Result<()> {
         let (known, entry) = (&self.all.files[file], &self.entries[at]);
         if self.may_be_edited_into(file, at)
+            && !self.copied.contains(&file)
             && known.published > 0
             && (shares_first_event(known, &first_events(self.rules.input, known, entry)?)
                 || has_last_line(known, entry)?)
@@ -132,8 +134,8 @@ pub(super) fn has_name_of(known: &Known, entry: &Entry) -> bool {
 
 /// Whether `entry` stands where `known` stood until just now: under its name, or in its inode.
 pub(super) fn has_place_of(known: &Known, entry: &Entry) -> bool {
-    (!known.is_gone || known.is_expected && known.is_elsewhere)
-        && (known.has_inode_of(entry) || has_name_of(known, entry) && !known.is_replaced)
+    let has_place = if has_name_of(known, entry) { !known.is_replaced } else { known.has_inode_of(entry) };
+    has_place && (!known.is_gone || known.is_expected && known.is_elsewhere)
 }
 
 /// Whether `entry`, with these first events, may be the beginning of `known`.

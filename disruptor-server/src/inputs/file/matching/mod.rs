@@ -64,6 +64,7 @@ pub(super) fn match_files(all: &mut AllKnown, entries: &[Entry], rules: &Rules<'
         grown: HashSet::new(),
         postponed: HashSet::new(),
         awaited: HashSet::new(),
+        copied: HashSet::new(),
         dropped: HashSet::new(),
         result: Matches::default(),
     };
@@ -72,6 +73,9 @@ pub(super) fn match_files(all: &mut AllKnown, entries: &[Entry], rules: &Rules<'
     let is_outdated = matcher.result.errors.values().any(|error| error.kind() == ErrorKind::NotFound);
     (!is_outdated).then(|| matcher.finish())
 }
+
+/// Compares a file with an entry, and matches them if they fit.
+type Step<M> = fn(&mut M, usize, usize) -> io::Result<()>;
 
 /// Throughout, `file` is an index into `all.files`, and `at` is one into `entries`.
 struct Matcher<'a> {
@@ -91,6 +95,8 @@ struct Matcher<'a> {
     /// The entries that a later scan decides, and the files that they may turn out to be.
     postponed: HashSet<usize>,
     awaited: HashSet<usize>,
+    /// The missing files of which a copy shows that they were rotated, but has nothing more to read.
+    copied: HashSet<usize>,
     /// The files that are no longer copies.
     dropped: HashSet<usize>,
     result: Matches,
@@ -147,9 +153,9 @@ impl Matcher<'_> {
 
         self.for_each_relative(&newcomers, Self::match_identical);
         self.for_each_relative(&newcomers, Self::match_replacement);
-        missing.into_iter().for_each(|file| self.match_rotation(file));
+        self.for_each_copy(&missing, Self::match_rotation);
         self.for_each_relative(&newcomers, Self::match_new_version);
-        lost.into_iter().for_each(|file| self.match_short_copy(file));
+        self.for_each_copy(&missing, Self::match_short_copy);
         self.for_each_relative(&newcomers, Self::match_edit);
         for at in newcomers {
             self.attempt(at, |it| it.add(at));
@@ -226,11 +232,7 @@ impl Matcher<'_> {
     }
 
     /// Runs `step` for each undecided newcomer, with each file that has its name, rotated or not.
-    fn for_each_relative(
-        &mut self,
-        newcomers: &[usize],
-        step: fn(&mut Self, usize, usize) -> io::Result<()>,
-    ) {
+    fn for_each_relative(&mut self, newcomers: &[usize], step: Step<Self>) {
         for &at in newcomers {
             let entry = &self.entries[at];
             let names = [&*entry.name, &entry.original];
