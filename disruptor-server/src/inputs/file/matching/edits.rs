@@ -65,7 +65,7 @@ impl Matcher<'_> {
             if is_expected {
                 self.result.incomplete.push(format!(
                     "{} has {length} bytes on this server, but the former leader had {}; the input resumes \
-                     once the rest is there. If it is another file, rename the input to read it from its start",
+                     once the rest is there. If it is another file, rename the input to read all files",
                     entry.path.display(),
                     known.length()
                 ));
