@@ -9,7 +9,7 @@ use disruptor_service::{Retention, Stream};
 use testkit::until;
 
 use self::small_disk::SmallDisk;
-use crate::bank::{BankService, Command, bank, crash, ledger, options};
+use crate::bank::{BankService, Command, Ledger, bank, crash, ledger, options};
 
 const LIMIT: Retention = Retention::Size(256 << 10);
 
@@ -74,7 +74,10 @@ fn a_new_retention_frees_a_disk_that_is_full_already() {
         for _ in 0..20 {
             until("it serves again", || call_often(&bank, &command));
         }
-        assert_eq!(ledger(&bank).balances[&2], 7);
+        // Outputs are written after their replies, so the last ones can fill the disk again until some expire.
+        until("the state is intact", || {
+            bank.query(|it: &Ledger| it.balances[&2]).is_ok_and(|it| it.value == 7)
+        });
     }
 }
 
