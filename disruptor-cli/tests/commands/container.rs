@@ -152,7 +152,11 @@ fn full_disks_on_a_majority_leave_the_servers_ready_and_call_for_no_recovery() {
         assert!(!response.contains("cluster recover"), "{response}");
         response.contains("too few replicas respond")
     });
-    until("none is healthy", || addresses.iter().all(|address| get(*address, "/health").status == 503));
+    until("none is healthy", || {
+        second.fill();
+        third.fill();
+        addresses.iter().all(|address| get(*address, "/health").status == 503)
+    });
     until("all are ready", || addresses.iter().all(|address| get(*address, "/health/ready").status == 204));
     servers[1..].iter_mut().for_each(|(process, _)| process.kill());
     until("a recovery is advised", || publish().contains("cluster recover"));
