@@ -13,12 +13,6 @@ const copy = find("publish-copy", HTMLLabelElement);
 const asCopy = find("publish-as-copy", HTMLInputElement);
 const status = find("publish-status", HTMLElement);
 
-/** With this type, the server takes JSON and plain text, as from `curl -d`. */
-const UNTYPED = "application/x-www-form-urlencoded";
-
-/** Text that the server would take for JSON, unless it has a type. */
-const LIKE_JSON = /^\s*([[{"\d-]|true|false|null|$)/;
-
 let name = "";
 /** The idempotency key, which makes it safe to press the button again after a failure. */
 let attempt = "";
@@ -79,6 +73,20 @@ export function fillPublish(head, text) {
 }
 
 /**
+ * Returns the content type of what was typed. Text that begins like JSON counts as JSON, so that a mistake in
+ * it is refused.
+ * @param {string} text
+ */
+function typeOf(text) {
+  try {
+    JSON.parse(text);
+    return "application/json";
+  } catch {
+    return /^\s*[[{"]/.test(text) ? "application/json" : "text/plain";
+  }
+}
+
+/**
  * Returns the request that publishes this text as one event like the original.
  * @param {Head} head
  * @param {string} text
@@ -95,8 +103,7 @@ function copyRequest({ attributes, content_type: declared, encoding }, text) {
   if (declared) {
     headers["Content-Type"] = declared;
   } else if (!attributes) {
-    const isAmbiguous = encoding === "text" && LIKE_JSON.test(text);
-    headers["Content-Type"] = isBinary ? "application/octet-stream" : isAmbiguous ? "text/plain" : UNTYPED;
+    headers["Content-Type"] = isBinary ? "application/octet-stream" : encoding ? "text/plain" : typeOf(text);
   }
   // The server splits an array of plain JSON into its elements. Given bytes, `fetch` adds no type of its own.
   const isSplit = isArray && !attributes && (!declared || /^application\/json|\+json/i.test(declared));
@@ -119,7 +126,7 @@ async function publishByHand() {
   }
   const { headers, body } = head
     ? copyRequest(head, valueOf(data))
-    : { headers: { "Content-Type": UNTYPED }, body: data.value };
+    : { headers: { "Content-Type": typeOf(data.value) }, body: data.value };
   const path = `${address(name)}/events?${query}`;
   const { sequence, events, hint } = await publish(path, body, { ...headers, "Idempotency-Key": attempt });
   attempt = "";
