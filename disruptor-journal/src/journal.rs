@@ -212,7 +212,7 @@ impl Journal {
     }
 
     /// Whether a replica, which [defers its retention](Options::defer_retention), should accept no new
-    /// events. It must still store those that are on their way, and the decision to remove old ones. So it
+    /// events. It must still store the events in flight, and the decision to remove old ones. So it
     /// needs as much room again as it [leaves free](Options::leave_free), or a quarter of a small disk.
     #[must_use]
     pub fn is_disk_nearly_full(&self) -> bool {

@@ -73,7 +73,7 @@ export function fillPublish(head, text) {
 }
 
 /**
- * Returns the content type of what was typed. Text that begins like JSON counts as JSON, so that a mistake in
+ * Returns the content type of what was typed. Text that begins like JSON counts as JSON, so that an error in
  * it is refused.
  * @param {string} text
  */

@@ -25,7 +25,7 @@ const IDLE_TIME: Duration = Duration::from_secs(60);
 pub(super) enum ReadError {
     Io(io::Error),
     Content(Stop),
-    /// The whole input can't go on.
+    /// The whole input must stop, not only this file.
     Input(Stop),
 }
 

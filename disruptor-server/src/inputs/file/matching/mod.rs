@@ -123,7 +123,7 @@ impl Matcher<'_> {
         if known.version == entry.version && (known.marks.is_some() || known.is_left_out) {
             self.link(file, at);
         } else if known.copy_of.is_some() {
-            // It was still being written. What it is now is decided anew.
+            // The copy was still being written, so match it again.
             self.dropped.insert(file);
         } else {
             // The new fingerprint is taken before the old one is checked, so no truncation fits in between.
