@@ -420,7 +420,7 @@ impl<D: Declaration> Connection<D> {
     pub fn admit(&self, inputs: &mut Vec<u8>, start: usize) -> Result<(), CallError> {
         if let Some(readers) = self.registration.shared.gate.readers() {
             let input = inputs.split_off(start);
-            inputs.extend_from_slice(&readers.admit_call(&input)?);
+            inputs.extend_from_slice(&readers.admit_call(self.caller.as_ref().map(Caller::as_str), &input)?);
         }
         Ok(())
     }

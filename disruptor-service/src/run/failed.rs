@@ -10,6 +10,7 @@
 
 use std::time::{Duration, Instant};
 
+use disruptor_engine::Stream;
 use disruptor_engine::supervise::Backoff;
 use disruptor_journal::Sequence;
 
@@ -19,16 +20,18 @@ use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::status::Phase;
 use crate::base::sync::lock;
-use crate::calls::gate::RefusedInput;
 use crate::snapshot::NOTES;
 use crate::stored::builds::Builds;
 use crate::stored::decisions::Decisions;
-use crate::stored::entry::Entry;
+use crate::stored::entry::{Entry, Origin};
 use crate::stored::manifest;
 use crate::stored::source::Source;
 
 /// How often a failed replica checks whether the leader has recorded a decision.
 const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Each skip stays in the log's note of decisions.
+const MAX_UNTRIED_SKIPS: usize = 1000;
 
 /// Says why a call isn't refused, and what the operator must check before a skip.
 const DISPUTED: &str = "; the last leader had another build or another `max_event`, so the call may have been \
@@ -145,9 +148,6 @@ fn decide_or_report<D: Declaration>(
     // failed call, so the client must not be told that its call was refused.
     let is_stopping = shared.is_stopping();
     if decided.is_ok() && !is_stopping && attempt.has_new_decision(streams) {
-        if let Some(sequence) = call_to_refuse {
-            prevent_long_replays(shared, streams, sequence, &failure.reason);
-        }
         interrupt_after_decision(shared, failure, call_to_refuse);
         return Some(Next::Run);
     }
@@ -161,21 +161,42 @@ fn decide_or_report<D: Declaration>(
     if is_stopping { Some(Next::Stop) } else { None }
 }
 
-/// Keeps the input of a refused call out of the log for a while. A similar call will find a new snapshot.
-fn prevent_long_replays<D: Declaration>(shared: &Shared<D>, streams: &Streams, call: Sequence, reason: &str) {
-    let mut refused = None;
-    // The next run reports a log that can't be read.
-    drop(streams.log.find(call, |_, entry| {
-        if let Entry::Call { input, .. } = entry {
-            refused = Some(RefusedInput::new(input, reason));
+/// Remembers a refused call, and skips the logged calls that the gate would now keep out. Nobody has answered
+/// those, because replies are given in order. Any other call will find a new snapshot.
+fn prevent_replays<D: Declaration>(
+    shared: &Shared<D>,
+    log: &Stream,
+    decisions: &mut Decisions,
+    refused: Sequence,
+    reason: &str,
+) -> Result<(), Failure> {
+    let mut refusals = lock(&shared.current).refusals.clone();
+    let skipped = decisions.skipped_inputs();
+    let max_skips = decisions.skips.len() + MAX_UNTRIED_SKIPS;
+    let mut last_caller = None;
+    // Only the first call of a connection's batch names its caller, and a batch fits into the ring.
+    log.find(refused - log.ring_size() as Sequence, |sequence, entry| {
+        let Entry::Call { input, origin: origin @ (Origin::Client | Origin::Connection(_)), caller, .. } =
+            entry
+        else {
+            return false;
+        };
+        if origin != Origin::Connection(None) {
+            last_caller = caller.map(str::to_owned);
         }
-        true
-    }));
-    shared.update(|current| {
-        current.refused_inputs.retain(RefusedInput::is_recent);
-        current.refused_inputs.extend(refused);
-    });
+        if sequence == refused {
+            refusals.add(sequence, last_caller.as_deref(), input, reason);
+        } else if sequence > refused
+            && skipped.binary_search(&sequence).is_err()
+            && refusals.obstacle(last_caller.as_deref(), input).is_some()
+        {
+            decisions.skip_untried(sequence, &format!("it is like call {refused}"));
+        }
+        decisions.skips.len() == max_skips
+    })?;
+    shared.update(|current| current.refusals = refusals);
     lock(&shared.commands).wants_snapshot = true;
+    Ok(())
 }
 
 /// Returns true if a later run may succeed without a skip or any other decision.
@@ -276,6 +297,9 @@ fn record_decision_if_allowed<D: Declaration>(
     let planned_manifest = lock(&shared.current).manifest.clone();
     let log_end = streams.log.next_sequence();
     decisions.skip_or_accept_divergence(failure, planned_manifest.as_ref(), log_end);
+    if may_skip_without_operator {
+        prevent_replays(shared, &streams.log, &mut decisions, sequence, &failure.reason)?;
+    }
     decisions.save(&streams.log)?;
     use_up_permission(shared, sequence);
     let is_replicated = shared.wait_for_note_replication(&streams.log);

@@ -18,7 +18,7 @@ use crate::base::declaration::Declaration;
 use crate::base::error::CallError;
 use crate::base::status::{EffectStatus, HandlerStatus, Phase, Status};
 use crate::base::sync::lock;
-use crate::calls::gate::{Gate, RefusedInput};
+use crate::calls::gate::{Gate, Refusals};
 use crate::channels::Route;
 use crate::config::Config;
 use crate::recovery::watch::Watch;
@@ -93,7 +93,7 @@ pub(crate) struct Current {
     /// The inputs that any run of this process has skipped. A standby follows its forced skips at once, so a
     /// leader that lacks them may have undone them since.
     pub(crate) ever_skipped: BTreeSet<Sequence>,
-    pub(crate) refused_inputs: Vec<RefusedInput>,
+    pub(crate) refusals: Refusals,
 }
 
 /// What the handles have asked the supervisor to do.

@@ -64,8 +64,12 @@ impl OldBuild {
     ) -> Self {
         let [own, other] = [&new.config, &old().config].map(|it| Build::new::<D>(it.version, &it.contract));
         let codec = new.config.contract.codec(INPUT).unwrap_or(Codec::OWN);
-        let readers =
-            Readers::new::<D>(&own.input, codec, [(&"old".to_owned(), &other.input)].into_iter(), Vec::new());
+        let readers = Readers::new::<D>(
+            &own.input,
+            codec,
+            [(&"old".to_owned(), &other.input)].into_iter(),
+            Default::default(),
+        );
         let checks = Checks::new(old);
         let start = move |disk: &Disk, snapshot: Option<&[u8]>| {
             // Only the first leader records its types. The others have them among the recorded ones.

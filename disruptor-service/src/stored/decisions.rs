@@ -127,10 +127,14 @@ impl Decisions {
         self.unifies_outputs = true;
     }
 
-    /// Records the skip of an input that hasn't been tried, such as one that crashes the process. No stage
-    /// has reported a failure, so the skip names none.
+    /// Records the operator's skip of an input, such as one that crashes the process.
     pub(crate) fn force_skip(&mut self, sequence: Sequence) {
-        let reason = "the operator forced the skip".to_owned();
+        self.skip_untried(sequence, "the operator forced the skip");
+    }
+
+    /// No stage has reported a failure, so the skip names none.
+    pub(crate) fn skip_untried(&mut self, sequence: Sequence, reason: &str) {
+        let reason = reason.to_owned();
         self.skips.push(Skip { sequence, kind: FailureKind::Input, stage: None, reason });
     }
 

@@ -3,7 +3,7 @@
 use std::thread;
 
 use disruptor_engine::replica::Source;
-use disruptor_service::{CallError, Error, Failure, FailureKind, Phase};
+use disruptor_service::{CallError, Caller, Error, Failure, FailureKind, Phase};
 use testkit::{LONG, until};
 
 use crate::bank::Command::{Add, Emit, Nothing, Poison, Remind};
@@ -264,6 +264,21 @@ fn a_call_whose_output_cannot_be_stored_is_refused_and_changes_nothing() {
     let second = bank().start(&scratch).expect("recovered");
     assert_eq!((outputs(&second).len(), second.status().skips.len()), (3, 3));
     assert_eq!(second.call(&Add(1, 1)).expect("a reply").value, Reply(vec![3]));
+}
+
+#[test]
+fn varied_calls_whose_outputs_cannot_be_stored_force_only_ten_recoveries() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let bank = bank().start(&scratch).expect("started");
+    let (mallory, anna) = (Caller::user("mallory"), Caller::user("anna"));
+    let large = Vec::from_iter((5_000..5_100).map(Emit));
+    bank.request().caller(&mallory).call_batch(&large).expect_err("they are logged, and refused");
+    for bytes in 6_000..6_100 {
+        bank.request().caller(&mallory).call(&Emit(bytes)).expect_err("it isn't logged");
+    }
+    bank.request().caller(&anna).call(&Emit(4_000)).expect("another caller goes on");
+    let status = bank.status();
+    assert_eq!((status.recoveries, status.skips.len(), outputs(&bank).len()), (1 + 10, 100, 1));
 }
 
 #[test]

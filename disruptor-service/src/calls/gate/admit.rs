@@ -109,8 +109,8 @@ impl<R> Inner<R> {
     }
 
     #[inline]
-    fn admit_input<'a>(&self, input: &'a [u8]) -> Result<Cow<'a, [u8]>, CallError> {
-        self.readers.as_ref().map_or(Ok(Cow::Borrowed(input)), |readers| readers.admit_call(input))
+    fn admit_input<'a>(&self, caller: Option<&str>, input: &'a [u8]) -> Result<Cow<'a, [u8]>, CallError> {
+        self.readers.as_ref().map_or(Ok(Cow::Borrowed(input)), |readers| readers.admit_call(caller, input))
     }
 
     /// Whether the log already has a call with this id.
@@ -212,7 +212,7 @@ impl<R> Gate<R> {
     ) -> Result<Pending<R>, CallError> {
         let inner = &mut *lock(&self.inner);
         inner.check_may_publish(1, arrived, self.processed())?;
-        let input = inner.admit_input(input)?;
+        let input = inner.admit_input(caller, input)?;
         let batch_of_one = std::iter::once(&*input).map(|input| message(input, caller));
         inner.publish(batch_of_one)?;
         let receipt = inner.last_call_receipt.as_ref().expect("it was published");
@@ -235,7 +235,7 @@ impl<R> Gate<R> {
         let inner = &mut *lock(&self.inner);
         inner.check_may_publish_with_id(id, arrived, self.processed())?;
         // A retry logs nothing.
-        let input = match inner.admit_input(input) {
+        let input = match inner.admit_input(caller, input) {
             Err(_) if inner.is_retry(id) => Cow::Borrowed(input),
             admitted => admitted?,
         };
@@ -280,7 +280,8 @@ impl<R> Gate<R> {
         let first = if inner.readers.is_none() {
             inner.publish(inputs.map(|input| message(input, caller)))?
         } else {
-            let inputs = inputs.map(|input| inner.admit_input(input)).collect::<Result<Vec<_>, _>>()?;
+            let inputs =
+                inputs.map(|input| inner.admit_input(caller, input)).collect::<Result<Vec<_>, _>>()?;
             inner.publish(inputs.iter().map(|input| message(input, caller)))?
         };
         let (promise, pending) = promise(deadline);

@@ -21,14 +21,17 @@
 //! |---|---|
 //! | `admit` | the calls and connections of clients. `Inner::check_may_publish` checks every call |
 //! | `append` | the service's own entries and calls, and the entries of channels |
-//! | `readers` | whether every voter can read an input, and whether it was just refused |
+//! | `readers` | whether every voter can read an input |
+//! | `refusals` | whether such a call was just refused |
 
 mod admit;
 mod append;
 mod readers;
+mod refusals;
 
 pub(crate) use admit::{Admission, NumberedCalls, Opening};
-pub(crate) use readers::{Readers, RefusedInput};
+pub(crate) use readers::Readers;
+pub(crate) use refusals::Refusals;
 
 use std::collections::HashMap;
 use std::pin::Pin;

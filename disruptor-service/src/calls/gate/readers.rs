@@ -2,40 +2,17 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use disruptor_shape::{Mismatch, Shape, ignored_field};
 
+use super::Refusals;
 use crate::base::declaration::Declaration;
 use crate::base::error::CallError;
 use crate::stored::codec::is_same_input;
 use crate::stored::contract::{Codec, INPUT, Input, StoredType};
-use crate::stored::hashes;
-
-/// The state may change, so that the same input later has another output.
-const REFUSAL_TIME: Duration = Duration::from_secs(60);
-
-/// An input whose output couldn't be stored. Undoing it took a recovery, which its retries mustn't repeat.
-#[derive(Clone, Debug)]
-pub(crate) struct RefusedInput {
-    hash: u64,
-    reason: String,
-    at: Instant,
-}
-
-impl RefusedInput {
-    pub(crate) fn new(input: &[u8], reason: &str) -> Self {
-        let reason = format!("the same call was refused within the last minute: {reason}");
-        Self { hash: hashes::of(input), reason, at: Instant::now() }
-    }
-
-    pub(crate) fn is_recent(&self) -> bool {
-        self.at.elapsed() < REFUSAL_TIME
-    }
-}
 
 pub(crate) struct Readers {
-    refused: Vec<RefusedInput>,
+    refused: Refusals,
     own: StoredType,
     /// The voters whose input type differs from this build's.
     others: Vec<(String, StoredType)>,
@@ -49,7 +26,7 @@ impl Readers {
         own: &StoredType,
         codec: Codec,
         voters: impl Iterator<Item = (&'a String, &'a StoredType)>,
-        refused: Vec<RefusedInput>,
+        refused: Refusals,
     ) -> Option<Arc<Self>> {
         let differing = voters.filter(|(_, input)| *input != own);
         let others: Vec<_> = differing.map(|(name, input)| (name.clone(), input.clone())).collect();
@@ -60,17 +37,17 @@ impl Readers {
     }
 
     /// Like [`admit`](Self::admit), and refuses what only services may send, and what was just refused.
-    pub(crate) fn admit_call<'a>(&self, input: &'a [u8]) -> Result<Cow<'a, [u8]>, CallError> {
+    pub(crate) fn admit_call<'a>(
+        &self,
+        caller: Option<&str>,
+        input: &'a [u8],
+    ) -> Result<Cow<'a, [u8]>, CallError> {
         if let (StoredType::Input(_), Input::Message(_)) = (&self.own, Input::split(input)) {
             let reason = "only a service can send a message: send it through a channel".to_owned();
             return Err(CallError::Invalid { reason });
         }
         let input = self.admit(input).map_err(|reason| CallError::Invalid { reason })?;
-        let hash = if self.refused.is_empty() { 0 } else { hashes::of(&input) };
-        match self.refused.iter().find(|it| it.hash == hash && it.is_recent()) {
-            Some(refused) => Err(CallError::Invalid { reason: refused.reason.clone() }),
-            None => Ok(input),
-        }
+        self.refused.obstacle(caller, &input).map_or(Ok(input), |reason| Err(CallError::Invalid { reason }))
     }
 
     /// Returns the bytes to log. They lack the fields that a voter doesn't know, if those have their

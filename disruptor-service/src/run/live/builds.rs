@@ -45,7 +45,7 @@ impl<D: Declaration> Run<D> {
         let old = lock(&self.handle.builds).clone();
         let new = self.with_news(old.clone());
         let own = &self.shared.build;
-        let refused = lock(&self.shared.current).refused_inputs.clone();
+        let refused = lock(&self.shared.current).refusals.clone();
         let readers = Readers::new::<D>(&own.input, self.shared.input_codec, new.input_types(), refused);
         self.shared.gate.set_readers(readers);
         let is_mixed = new.programs().any(|program| program != own.program);
