@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use testkit::{until, within};
 
 use crate::rig::Node;
@@ -22,7 +22,7 @@ fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
         b.wait_for_events("orders", &["1", "2"]);
         assert!(c.fail(&["cluster", "replicate", "orders"], 2).contains("already has"));
         c.wait_for_alert("a local pipeline with the same name");
-        // Restart the server. Its command line still names `orders` as a local pipeline, but the pipeline
+        // Restart the server. Its configuration still names `orders` as a local pipeline, but the pipeline
         // must stay replicated.
         a.kill();
         a.resume();
@@ -34,6 +34,44 @@ fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
         until("the replica is removed", || !a.path("orders").exists());
         c.run(&["pipeline", "create", "other", "--consistency", "async"]);
         assert_eq!(c.data("orders"), ["9"]);
+    });
+}
+
+#[test]
+fn an_edited_entry_that_cannot_take_effect_stops_the_start_in_a_cluster() {
+    within("an edited entry stops the start", || {
+        let [mut a] = Node::cluster(["a"]);
+        let file = a.directory.path().join("config.json");
+        let refusal = |a: &Node, entry| {
+            let mut config: Value = serde_json::from_slice(&fs::read(&file).expect("read")).expect("JSON");
+            config["pipelines"][0] = entry;
+            let edited = file.with_file_name("edited.json");
+            fs::write(&edited, config.to_string()).expect("written");
+            let (data, edited) = (a.path(""), edited.to_str().expect("UTF-8").to_owned());
+            a.fail(
+                &[
+                    "serve",
+                    "--bind",
+                    "127.0.0.1:0",
+                    "--data",
+                    data.to_str().expect("UTF-8"),
+                    "--config",
+                    &edited,
+                ],
+                2,
+            )
+        };
+        a.kill();
+        assert!(refusal(&a, json!({"name": "orders", "consistency": "quorum"})).contains("is local"));
+        a.resume();
+        a.retry(&["cluster", "replicate", "orders"]);
+        let changed = file.with_file_name("changed.json");
+        fs::write(&changed, json!({"name": "orders", "retention": "9 d"}).to_string()).expect("written");
+        a.retry(&["pipeline", "apply", "--yes", changed.to_str().expect("UTF-8")]);
+        a.kill();
+        assert!(refusal(&a, json!({"name": "orders", "retention": "8 d"})).contains("in another way too"));
+        let local = json!({"name": "orders", "retention": "9 d", "consistency": "local"});
+        assert!(refusal(&a, local).contains("is replicated"));
     });
 }
 

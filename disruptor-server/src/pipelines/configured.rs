@@ -22,6 +22,12 @@ fn settings_of(definition: &Definition) -> Definition {
     build!(Definition { service: None, consistency: None, ..definition.clone() })
 }
 
+/// Keeps `local`, so that an entry counts as unedited after an operator has replicated its pipeline.
+fn record_of(entry: &Definition) -> Definition {
+    let consistency = entry.consistency.filter(|it| *it == Consistency::Local);
+    build!(Definition { consistency, ..settings_of(entry) })
+}
+
 /// Names the keys in which two definitions differ. Their values may be secret.
 fn differences(one: &Definition, other: &Definition) -> String {
     let both = [one, other].map(|it| with_secrets(it).unwrap_or_default());
@@ -39,21 +45,22 @@ fn refuse(name: &str, reason: &str) -> Refusal {
 
 /// A pipeline can't become local again, and only an operator can choose the server whose events are
 /// replicated. So an entry never changes which of the two a pipeline is.
-fn consistency_mismatch(entry: &Definition, stored: &Definition) -> Option<Problem> {
+fn check_consistency(entry: &Definition, stored: &Definition) -> Result<(), Refusal> {
     let name = &entry.name;
     if entry.consistency.is_none()
         || stored.service.is_some()
         || entry.is_replicated() == stored.is_replicated()
     {
-        return None;
+        return Ok(());
     }
     let (is, help) = if stored.is_replicated() {
         ("replicated", "remove `consistency` from its entry".to_owned())
     } else {
         let replicate = format!("run `disruptor cluster replicate {name}` against this server");
-        ("local", format!("remove `consistency` from its entry, or in a cluster {replicate}"))
+        ("local", format!("remove `consistency` from its entry. In a cluster, then {replicate}"))
     };
-    Some(Problem::new(format!("`{name}` is {is}, against its `consistency` in the configuration")).help(help))
+    let text = format!("the configuration of `{name}` can't take effect: the pipeline is {is}");
+    Err(Refusal::Conflict(Problem::new(text).help(help)))
 }
 
 impl Pipelines {
@@ -78,11 +85,8 @@ impl Pipelines {
     pub(crate) fn configuration_problems(&self) -> Vec<(String, Problem)> {
         let mut all = lock(&self.refused_entries).clone();
         for hosted in self.list() {
-            let stored = hosted.pipeline.spec();
-            let mismatch =
-                lock(&self.entries).get(&stored.name).and_then(|it| consistency_mismatch(it, stored));
-            for problem in hosted.pipeline.forbidden_stages().chain(mismatch) {
-                all.entry(stored.name.clone()).or_default().push(problem);
+            for problem in hosted.pipeline.forbidden_stages() {
+                all.entry(hosted.pipeline.spec().name.clone()).or_default().push(problem);
             }
         }
         all.into_iter().flat_map(|(name, all)| all.into_iter().map(move |it| (name.clone(), it))).collect()
@@ -90,51 +94,72 @@ impl Pipelines {
 
     /// Records a pipeline's entry if the pipeline has just been opened with that definition.
     pub(super) fn note_if_configured(&self, opened: &Definition) {
-        let settings = settings_of(opened);
-        if lock(&self.entries).get(&opened.name).map(settings_of).as_ref() == Some(&settings) {
-            self.record(&settings);
+        let Some(entry) = lock(&self.entries).get(&opened.name).cloned() else { return };
+        if settings_of(&entry) == settings_of(opened) && check_consistency(&entry, opened).is_ok() {
+            self.record(&entry);
             self.report_entry(&opened.name, Vec::new());
         }
     }
 
     fn record(&self, entry: &Definition) {
         let directory = self.directory.join(&entry.name);
-        if read_configured(&directory).as_ref() != Some(entry)
-            && let Err(error) = write_configured(&directory, entry)
+        let record = record_of(entry);
+        if read_configured(&directory).as_ref() != Some(&record)
+            && let Err(error) = write_configured(&directory, &record)
         {
             // The server must start on a full disk, too.
             log(format_args!("warning: cannot record the configuration of `{}`: {error}", entry.name));
         }
     }
 
-    /// Gives a pipeline its `configured` definition, if that was edited. The caller must not hold the change
-    /// lock.
-    pub(crate) fn apply_configured(&self, configured: &Definition) -> Result<(), Refusal> {
-        let name = &configured.name;
-        let Some(stored) = self.current_definition(name) else { return Ok(()) };
-        let (mut wanted, current) = (settings_of(configured), settings_of(&stored));
-        if current == wanted {
-            self.record(&wanted);
-            return Ok(());
-        }
-        // A name on the command line, a service, or a new entry with only a name just asks for the pipeline.
+    /// Returns whether `entry` asks for another definition than the `stored` one, and may.
+    fn is_edit(&self, entry: &Definition, stored: &Definition) -> Result<bool, Refusal> {
+        let name = &entry.name;
         let last = read_configured(&self.directory.join(name));
+        // A name on the command line, or a service, just asks for the pipeline.
         let is_defined = lock(&self.entries).contains_key(name);
+        let was_local = entry.consistency == Some(Consistency::Local) && last == Some(record_of(entry));
+        if is_defined && !was_local {
+            check_consistency(entry, stored)?;
+        }
+        let (wanted, current) = (settings_of(entry), settings_of(stored));
+        if current == wanted {
+            self.record(entry);
+            return Ok(false);
+        }
+        // So does a new entry with only a name.
+        let last = last.as_ref().map(settings_of);
         if !is_defined || wanted == last.clone().unwrap_or_else(|| Definition::new(name)) {
+            return Ok(false);
+        }
+        let cause = match last {
+            Some(last) if last == current => return Ok(true),
+            Some(_) => "it was changed in another way too",
+            None => "it wasn't created from this entry, or was restored",
+        };
+        let keys = differences(&current, &wanted);
+        Err(refuse(name, &format!("the pipeline differs in {keys}, and {cause}")))
+    }
+
+    /// Refuses a replicated entry's edit as far as this server's own files tell. A replica without a record
+    /// has joined later than the entry was written, so its entry is no edit.
+    pub(crate) fn check_replicated_entry(&self, entry: &Definition) -> Result<(), Refusal> {
+        let Some(stored) = self.current_definition(&entry.name) else { return Ok(()) };
+        if stored.is_replicated() && read_configured(&self.directory.join(&entry.name)).is_none() {
             return Ok(());
         }
-        if last.as_ref() != Some(&current) {
-            let cause = match last {
-                Some(_) => "it was changed in another way too",
-                None => "it wasn't created from this entry, or was restored",
-            };
-            let keys = differences(&current, &wanted);
-            return Err(refuse(name, &format!("the pipeline differs in {keys}, and {cause}")));
+        self.is_edit(entry, &stored).map(drop)
+    }
+
+    /// Gives a pipeline the definition of its entry, if that was edited. The caller must not hold the change
+    /// lock.
+    pub(crate) fn apply_configured(&self, entry: &Definition) -> Result<(), Refusal> {
+        let name = &entry.name;
+        let Some(stored) = self.current_definition(name) else { return Ok(()) };
+        if !self.is_edit(entry, &stored)? {
+            return Ok(());
         }
-        if stored.is_replicated() && configured.consistency == Some(Consistency::Local) {
-            return Err(refuse(name, "it says `local`, but the pipeline is replicated"));
-        }
-        wanted.consistency = stored.consistency;
+        let wanted = build!(Definition { consistency: stored.consistency, ..settings_of(entry) });
         let losses = self.losses(&wanted);
         if !losses.is_empty() {
             return Err(refuse(name, &losses.join("; ")));

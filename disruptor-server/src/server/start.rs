@@ -50,6 +50,9 @@ const SPARE_THREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// pipelines.
 const MAX_START_DELAY: Duration = Duration::from_millis(500);
 
+/// How long a server whose start has failed waits for its pipelines to stop.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(10);
+
 impl Server {
     /// Binds the address, opens the data directory and its first pipelines, and begins to serve requests.
     pub(super) fn start(mut builder: Builder) -> Result<Self, Error> {
@@ -69,14 +72,21 @@ impl Server {
         let policy = Policy::new(&config, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
-        let config = with_default_consistency(&app, config)?;
+        // The cluster's threads would otherwise go on, and keep the data directory locked.
+        let abandon = |_: &Error| {
+            if let Some(cluster) = &app.cluster {
+                cluster.stop(ABANDON_TIMEOUT);
+                app.pipelines.close(ABANDON_TIMEOUT);
+            }
+        };
+        let config = with_default_consistency(&app, config).inspect_err(abandon)?;
         app.pipelines.set_entries(&config);
         // Once serving begins, a request may ask for a configured pipeline that isn't created yet. Queue the
         // definitions first, so that the request can create that pipeline itself.
         app.pipelines.queue_configured(&config.pipelines);
         // Serving begins at `started.send` below, or after `max_start_delay` if the start takes longer.
         let (started, connections) = serve_later(&runtime, listener, &app, max_start_delay(&builder));
-        let opener = open_and_create_pipelines(&app, config)?;
+        let opener = open_and_create_pipelines(&app, config).inspect_err(abandon)?;
         builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
         let monitoring = start_upkeep(&runtime, &app)?;
         // Serve requests from now on. The send fails if the delay has passed and serving has already begun.
@@ -256,11 +266,14 @@ pub(super) fn with_default_consistency(app: &App, mut config: Config) -> Result<
 pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
     let mut all = Vec::new();
     for definition in config.pipelines {
-        if definition.is_replicated()
-            && let Some(cluster) = &app.cluster
-        {
-            cluster.queue_declaration(definition);
-        } else if let Err(problems) = create_local_pipeline(app, &definition).map_err(Refusal::problems) {
+        let result = match app.cluster.as_ref().filter(|_| definition.is_replicated()) {
+            Some(cluster) => app
+                .pipelines
+                .check_replicated_entry(&definition)
+                .map(|()| cluster.queue_declaration(definition.clone())),
+            None => create_local_pipeline(app, &definition),
+        };
+        if let Err(problems) = result.map_err(Refusal::problems) {
             app.pipelines.report_entry(&definition.name, problems.clone());
             all.extend(problems);
         }

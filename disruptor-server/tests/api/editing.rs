@@ -296,10 +296,16 @@ fn an_input_waits_while_its_directory_is_not_allowed() {
 }
 
 #[test]
-fn an_edit_of_only_the_consistency_raises_an_alert() {
-    let site = Site::new(&json!({"pipelines": [{"name": "orders"}]}));
-    site.reload(&json!({"pipelines": [{"name": "orders", "consistency": "quorum"}]})).expect("reloaded");
-    until("the alert", || site.has_alert("`orders` is local, against its `consistency`"));
+fn an_edit_of_only_the_consistency_stops_the_start() {
+    let Site { server, scratch } = Site::new(&json!({"pipelines": [{"name": "orders"}]}));
+    server.stop(testkit::LONG).expect("stopped");
+    let file = scratch.path().join("config.json");
+    let config = json!({"pipelines": [{"name": "orders", "consistency": "quorum"}]});
+    std::fs::write(&file, config.to_string()).expect("written");
+    let started =
+        Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file).start();
+    let refusal = started.map(drop).expect_err("refused").to_string();
+    assert!(refusal.contains("the pipeline is local"), "{refusal}");
 }
 
 #[test]
