@@ -161,11 +161,6 @@ pub(crate) fn request_span<B>(request: &Request<B>) -> Span {
     span
 }
 
-/// Whether anything records the spans of [`request_span`].
-pub(crate) fn has_request_spans() -> bool {
-    tracing::span_enabled!(tracing::Level::INFO)
-}
-
 /// Records the response's status in a request's span, and ends the span. If the response is streamed, the
 /// span ends only with the body.
 pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {

@@ -1,26 +1,13 @@
-//! Decides whether a request may proceed. **A check for every request belongs in this file**, in one of two
-//! functions:
-//!
-//! - [`check`] has the checks that depend only on a request's head and on the settings.
-//! - [`admit`] has those whose result can change between two requests with one head, such as the rate limit.
-//!
-//! They are separate because two of the ways in serve many requests with one head:
-//!
-//! | way in | `check` runs | `admit` runs |
-//! |---|---|---|
-//! | hyper and the fast path, through `answer.rs` | for each request | first thing in `check` |
-//! | repeated calls, in `quick/repeat.rs` | for the first call, which earns a [`Pass`] | for each call |
-//! | a service's WebSocket, in `service/connect/inbox.rs` | for the handshake | for all calls and queries |
-//! | a probe at the connection limit, in `listen/liveness.rs` | for the probe | never |
+//! Decides whether a request may proceed. Every request passes [`check`], on hyper and on the fast path alike.
+//! A WebSocket passes it once, so its calls and queries also pass [`admit`], which has the rate limit.
 //!
 //! The leader runs `check` again for a forwarded request, which has only the `REQUEST_HEADERS` of
 //! `forward.rs`. A header that a check requires must be in that list.
 //!
 //! A CORS preflight from an allowed origin reaches neither function: `listen/cors.rs` answers it from the settings.
 //!
-//! Repeated calls differ in their `Idempotency-Key` and their `Content-Length`, so `check` must not depend on
-//! those two values. A forwarded request is admitted only by the server that its client has called. The
-//! frames of a relayed WebSocket are admitted by the leader, because the relay doesn't parse them.
+//! A forwarded request is admitted only by the server that its client has called. The frames of a
+//! relayed WebSocket are admitted by the leader, because the relay doesn't parse them.
 //!
 //! A request's *credential* is a token or a *ticket*: a short-lived, signed credential that the holder of a
 //! token issues for one pipeline or service. A *grant* is what a credential may do: its role, and its
@@ -36,7 +23,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::header::{HOST, IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
-use disruptor_service::Caller;
 
 use super::access::{Access, Reach, Rule, ServedBy};
 use super::connection::Connection;
@@ -164,39 +150,6 @@ fn unsupported_precondition(path: &str, headers: &HeaderMap) -> Option<HeaderNam
         return Some(IF_MATCH);
     }
     if headers.contains_key(IF_NONE_MATCH) { Some(IF_NONE_MATCH) } else { None }
-}
-
-/// What [`check`] has found for the head of a call, for further calls with that head.
-pub(super) struct Pass {
-    /// The settings with which the head was checked.
-    pub(super) policy: Arc<Policy>,
-    pub(super) caller: Option<Caller>,
-    ticket_expiry: Option<SystemTime>,
-}
-
-impl Pass {
-    /// Records that [`check`] has accepted a call to `service`, so that further calls with the same request
-    /// head can skip the check. `credential` is the value of the call's `Authorization` header. Returns
-    /// `None` if the credential has become invalid since the check, as when a ticket expires.
-    pub(super) fn new(policy: Arc<Policy>, credential: &str, service: &str) -> Option<Self> {
-        let mut access = Access { grant: None };
-        if needs_check(&policy, credential) {
-            // A ticket is valid for a call only if it names a user, and is signed for this service.
-            let tickets = Tickets { plain_purpose: None, user_service: Some(service) };
-            access.grant = Some(identify(&policy, credential, tickets).ok()?);
-        }
-        let ticket_expiry = access.grant.as_ref().and_then(|grant| grant.expiry);
-        Some(Self { ticket_expiry, caller: access.caller(), policy })
-    }
-
-    /// Whether another call with the same request head may still skip [`check`]. The settings must be
-    /// unchanged, and the call's ticket, if it has one, must not have expired.
-    #[inline]
-    pub(super) fn is_valid(&self, app: &App) -> bool {
-        // A reload replaces the settings' `Arc`, so the same pointer means the same settings.
-        Arc::ptr_eq(&self.policy, &app.settings())
-            && self.ticket_expiry.is_none_or(|expiry| SystemTime::now() < expiry)
-    }
 }
 
 /// Identifies the request's token or ticket, and stores its grant in `access`. Fails unless the grant has the

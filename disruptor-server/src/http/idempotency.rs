@@ -26,7 +26,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiEr
 
 /// Returns the key in the value of an `Idempotency-Key` header, without any quotes around it. Fails if the
 /// key is empty or too long, has anything but visible ASCII characters, or has a reserved prefix.
-pub(super) fn check_key(key: &str) -> Result<&str, ApiError> {
+fn check_key(key: &str) -> Result<&str, ApiError> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
     // forms. An empty pair of quotes isn't stripped, so it counts as a key of two characters.
     let between_quotes = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));

@@ -8,8 +8,7 @@
 //!
 //! A request is *logged* once its events have their sequences in the stream, even if they aren't synced yet.
 //! `queue` has the requests *in flight*, which have started, and whose responses haven't moved to `output`
-//! yet. `gather` makes the connections of one thread share their syncs. `repeat` lets a call to a service
-//! skip the parser and most checks, if an earlier call with the same HTTP head has passed them.
+//! yet. `gather` makes the connections of one thread share their syncs.
 
 #[cfg(any(test, feature = "_fuzzing"))]
 pub(crate) mod check;
@@ -18,7 +17,6 @@ mod input;
 mod output;
 mod parse;
 mod queue;
-mod repeat;
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -43,7 +41,6 @@ use gather::Gather;
 use input::Input;
 use output::{Answer, Output, collect_body};
 use queue::{Logged, Queue};
-use repeat::{Repeated, Repeats};
 
 /// Hyper gets a request that stays incomplete for this long, because it has the timeouts for heads and bodies, and
 /// rejects a request without waiting for its body.
@@ -74,9 +71,7 @@ where
         stream,
         app,
         client,
-        is_newest_logged: &is_newest_logged,
         on_logged: &on_logged,
-        repeats: Repeats::default(),
         output: Output::default(),
         input: Input::new(),
         queue: Queue::new(&is_newest_logged),
@@ -115,10 +110,8 @@ struct FastPath<'a, S> {
     stream: &'a mut S,
     app: &'a Shared,
     client: &'a Client,
-    is_newest_logged: &'a Logged,
-    /// Sets `is_newest_logged`.
+    /// Tells `queue` that the newest request is logged.
     on_logged: OnLogged<'a>,
-    repeats: Repeats,
     output: Output,
     input: Input,
     queue: Queue<'a>,
@@ -194,21 +187,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
     fn start_requests(&mut self, gather: &mut Gather, context: &mut Context<'_>) {
         while self.poll_may_start(context) {
             if self.input.parsed.is_none() {
-                // A request reaches the log only after passing all checks. So if the newest request is there,
-                // later calls with its HTTP head may skip the checks, through `try_start_repeated_call`.
-                if self.is_newest_logged.get() {
-                    self.repeats.mark_head_as_checked();
-                }
-                let has_input = self.poll_input(context);
-                if !has_input {
+                if !self.poll_input(context) {
                     break;
                 }
-                let has_started = self.try_start_repeated_call();
-                if has_started {
-                    gather.count_request();
-                    continue;
-                }
-                self.parse_next_request();
+                self.input.parse();
             }
             // If the parser has found no request, the next iteration reads more, or ends the loop.
             let Some(next) = self.input.parsed.take() else { continue };
@@ -219,7 +201,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             self.last_request = Instant::now();
             let answer = self.answer_future(next.request, self.last_request);
             // `poll_may_start`, in the loop's condition, polls this future for the first time.
-            self.queue.push_unpolled(answer, next.bytes);
+            self.queue.push(answer, next.bytes);
             gather.count_request();
         }
     }
@@ -250,51 +232,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         self.input.poll_read(self.stream, is_idle, account, context)
     }
 
-    /// Tries a shortcut for a call to a service. If an earlier call with the same HTTP head has passed the
-    /// checks, this appends the new call to the service's log without parsing it. Returns whether it did.
-    #[inline]
-    fn try_start_repeated_call(&mut self) -> bool {
-        let now = Instant::now();
-        // A call needs extra memory if it overlaps with requests that are still in flight.
-        let has_memory = self.queue.is_empty() || self.reserve_for_overlap();
-        if !has_memory {
-            return false;
-        }
-        let call = self.repeats.try_call(self.app, self.client, &self.input.buffer, now);
-        let Some(Repeated { answer, bytes }) = call else { return false };
-        self.last_request = now;
-        self.input.skip(bytes);
-        self.queue.push_logged(answer, bytes);
-        true
-    }
-
-    /// Parses the next request into `input.parsed`.
-    #[inline]
-    fn parse_next_request(&mut self) {
-        // If the request is a call to a service, copy its HTTP head before `parse` removes it from the
-        // buffer.
-        let head = Repeats::head_of(self.app, &self.input.buffer);
-        self.input.parse();
-        let is_parsed = self.input.parsed.is_some();
-        // If this call passes the access checks, later calls with the same head can skip them.
-        self.repeats.set_unchecked_head(if is_parsed { head } else { None });
-    }
-
     /// Whether a request can't start until the requests in flight have their responses.
     #[inline]
     fn must_wait(&mut self, request: &Request<Bytes>) -> bool {
         if self.queue.is_empty() {
             return false;
         }
-        needs_earlier_results(request) || !self.reserve_for_overlap()
-    }
-
-    /// Reserves the memory for having several requests in flight, unless it is reserved already. Returns
-    /// false if the budget has no room.
-    #[inline]
-    fn reserve_for_overlap(&mut self) -> bool {
         let Self { app, client, .. } = *self;
-        self.queue.reserve_for_overlap(|| app.memory.client(client.address))
+        needs_earlier_results(request)
+            || !self.queue.reserve_for_overlap(|| app.memory.client(client.address))
     }
 
     /// Returns the future that checks and serves a request.

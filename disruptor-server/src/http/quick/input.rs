@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 
 use axum::body::Bytes;
 use axum::http::Request;
-use bytes::{Buf, BytesMut};
+use bytes::BytesMut;
 use disruptor_engine::memory::{Account, Reservation, Use};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -93,12 +93,6 @@ impl Input {
         let request_bytes = bytes_before - self.buffer.len();
         self.parsed = Some(Parsed { request, bytes: request_bytes });
         // Any remaining bytes may be another complete request.
-        self.needs_more_bytes = self.buffer.is_empty();
-    }
-
-    /// Drops a request of this size from the buffer. The caller has already started it without `parse`.
-    pub(super) fn skip(&mut self, bytes: usize) {
-        self.buffer.advance(bytes);
         self.needs_more_bytes = self.buffer.is_empty();
     }
 

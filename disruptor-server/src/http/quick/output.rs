@@ -17,20 +17,7 @@ use crate::http::body::Unsent;
 const MAX_BATCH_BYTES: usize = 32 << 10;
 
 /// A response with its whole body.
-pub(super) enum Answer {
-    /// The body of a response with the status 200.
-    Json(Vec<u8>),
-    Any(Response<Bytes>),
-}
-
-impl Answer {
-    pub(super) fn status(&self) -> StatusCode {
-        match self {
-            Self::Json(_) => StatusCode::OK,
-            Self::Any(response) => response.status(),
-        }
-    }
-}
+pub(super) type Answer = Response<Bytes>;
 
 /// Reads the whole body of a response. A body of one chunk isn't copied.
 pub(super) async fn collect_body(response: Response) -> Answer {
@@ -41,7 +28,7 @@ pub(super) async fn collect_body(response: Response) -> Answer {
             text = if text.is_empty() { data } else { [text, data].concat().into() };
         }
     }
-    Answer::Any(Response::from_parts(parts, text))
+    Response::from_parts(parts, text)
 }
 
 /// The sending side of a connection.
@@ -71,32 +58,7 @@ impl Output {
     /// Adds a response to the buffer, without sending it. `now` only decides whether the cached `date` header
     /// is renewed.
     pub(super) fn push(&mut self, answer: Answer, now: Instant) {
-        match &answer {
-            Answer::Json(text) => {
-                self.push_head(StatusCode::OK, [("content-type", &b"application/json"[..])], text, now);
-                self.bytes.extend_from_slice(text);
-            }
-            Answer::Any(response) => {
-                let headers =
-                    response.headers().iter().map(|(name, value)| (name.as_str(), value.as_bytes()));
-                self.push_head(response.status(), headers, response.body(), now);
-                match response.extensions().get::<Unsent>() {
-                    Some(unsent) => self.large_body = Some((response.body().clone(), unsent.clone())),
-                    None => self.bytes.extend_from_slice(response.body()),
-                }
-            }
-        }
-    }
-
-    /// Adds the head of an HTTP/1.1 response with the body `text` to the buffer.
-    fn push_head<'a>(
-        &mut self,
-        status: StatusCode,
-        headers: impl IntoIterator<Item = (&'a str, &'a [u8])>,
-        text: &[u8],
-        now: Instant,
-    ) {
-        let into = &mut self.bytes;
+        let (into, status, text) = (&mut self.bytes, answer.status(), answer.body());
         let reason = status.canonical_reason().unwrap_or_default();
         for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
             into.extend_from_slice(part.as_bytes());
@@ -106,8 +68,8 @@ impl Output {
                 into.extend_from_slice(part);
             }
         };
-        for (name, value) in headers {
-            push_header(name, value);
+        for (name, value) in answer.headers() {
+            push_header(name.as_str(), value.as_bytes());
         }
         // A 204 must not have a length (RFC 9110, section 8.6).
         if status != StatusCode::NO_CONTENT {
@@ -118,6 +80,10 @@ impl Output {
             push_header("connection", b"close");
         }
         into.extend_from_slice(b"\r\n");
+        match answer.extensions().get::<Unsent>() {
+            Some(unsent) => self.large_body = Some((text.clone(), unsent.clone())),
+            None => into.extend_from_slice(text),
+        }
     }
 
     /// Writes and flushes the buffered responses, and then empties the buffer. After `Pending`, the next call

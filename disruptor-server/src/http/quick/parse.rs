@@ -16,7 +16,7 @@ use crate::http::target::{parse_publish_target, parse_service_target};
 /// The maximum size of a request on the fast path, including its head.
 pub(super) const MAX_REQUEST_BYTES: usize = 32 << 10;
 
-pub(super) const MAX_HEADERS: usize = 32;
+const MAX_HEADERS: usize = 32;
 
 /// The fast path can't handle this request.
 #[derive(Debug)]

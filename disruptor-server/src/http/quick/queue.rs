@@ -33,7 +33,7 @@ impl Logged {
         self.flag.store(is_logged, Ordering::Relaxed);
     }
 
-    pub(super) fn get(&self) -> bool {
+    fn get(&self) -> bool {
         // Relaxed: only the connection's task uses the flag.
         self.flag.load(Ordering::Relaxed)
     }
@@ -116,18 +116,8 @@ impl<'a> Queue<'a> {
     }
 
     /// Adds a request whose size is `bytes`. It starts when `poll_ready_for_next` polls its future.
-    pub(super) fn push_unpolled(&mut self, future: BoxFuture<'a, Answer>, bytes: usize) {
+    pub(super) fn push(&mut self, future: BoxFuture<'a, Answer>, bytes: usize) {
         self.is_newest_logged.set(false);
-        self.push(future, bytes);
-    }
-
-    /// Adds a request whose size is `bytes`, and which is in the log already.
-    pub(super) fn push_logged(&mut self, future: BoxFuture<'a, Answer>, bytes: usize) {
-        self.is_newest_logged.set(true);
-        self.push(future, bytes);
-    }
-
-    fn push(&mut self, future: BoxFuture<'a, Answer>, bytes: usize) {
         self.bytes += bytes;
         self.requests.push_back(Entry { future: Some(future), response: None, bytes });
     }

@@ -7,7 +7,6 @@ mod input;
 mod operate;
 mod wait;
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Extension;
@@ -15,7 +14,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use disruptor_api::Code;
 use disruptor_cluster::Turn;
 use disruptor_engine::memory::{Reservation, Use};
@@ -313,44 +312,4 @@ async fn limits_of_query(
     // The query must also see every call that is already committed. The cluster knows the last one.
     let (confirmed, turn) = read_index(app, service, limits).await?;
     Ok((QueryLimits { after: limits.after.max(confirmed), ..limits }, turn))
-}
-
-/// Tries once to append a call to the service's log, and returns a future for the body of the response. This
-/// is a shortcut for a request with the same HTTP head as an earlier request that has passed all checks.
-///
-/// `id` is the idempotency key, and `may_call` checks the rate limit. Returns `None` if the call wasn't
-/// appended. The request must then go through `respond`, which retries or reports the error.
-///
-/// The future gives a whole response instead of a body if the call fails, or if its reply is large.
-pub(super) fn try_call<'a>(
-    app: &'a App,
-    caller: Caller,
-    name: &str,
-    (body, id): (&[u8], Option<&str>),
-    identity: Option<&disruptor_service::Caller>,
-    arrived: Instant,
-    may_call: &dyn Fn() -> bool,
-) -> Option<impl Future<Output = Result<Vec<u8>, Box<Response>>> + use<'a>> {
-    let hosted = app.pipelines.get(name)?;
-    let service = hosted.pipeline.service()?;
-    if body.len() > hosted.pipeline.stream().max_event_bytes()
-        || service.backend.expected_reply_bytes() > FREE_BYTES
-    {
-        return None;
-    }
-    // This counts the call against the rate limit, so it must be the last check.
-    if !may_call() {
-        return None;
-    }
-    let service = Arc::clone(service);
-    let responding = service.backend.call(body, id, identity, arrived).ok()?;
-    Some(async move {
-        let deadline = arrived + Duration::from_secs_f64(DEFAULT_TIMEOUT_SECONDS);
-        let replied = wait_for_reply(responding, deadline).await;
-        let replied = replied.map_err(|error| to_http_error(&service, Route::Call, error).into_response())?;
-        match charge_reply(app, &service.name, caller, &replied) {
-            None => Ok(replied.text),
-            memory => Err(Box::new(json_response(replied.text, memory))),
-        }
-    })
 }
