@@ -1,14 +1,10 @@
 //! Pipes events to a program, which responds with one line per event.
-//!
-//! A *banner* is what a program prints at its start, before it reads its input. If the stage has a target
-//! pipeline, `to`, the responses are published there through `deliveries`.
 
 mod process;
 mod reader;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::BytesMut;
 use disruptor_api::{ExecStage, Secret};
@@ -23,16 +19,10 @@ use super::{Check, Context, Environment, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
 use process::{Program, Trouble};
 
-/// How long to wait for a new program to start reading its input. After this time, events are sent anyway.
-const USUAL_START_TIME: Duration = Duration::from_secs(1);
-
 struct Exec {
     stage: ExecStage,
     command: Arc<[String]>,
     program: Option<Program>,
-    /// Whether to wait the full timeout for the program to start, because it may print a banner after a
-    /// delay.
-    gets_full_timeout_to_start: bool,
     /// Whether SIGTERM has ended the program since its last response.
     had_sigterm_since_response: bool,
     writer: Writer,
@@ -95,7 +85,6 @@ impl Exec {
             writer: Writer::new(Frame::Lines, is_bare),
             command: command.into(),
             program: None,
-            gets_full_timeout_to_start: false,
             had_sigterm_since_response: false,
             lines: BytesMut::new(),
             events: Vec::new(),
@@ -105,28 +94,22 @@ impl Exec {
         }
     }
 
-    /// Sends the batch to the program, and returns one response for each event. If the program isn't running,
-    /// this starts it first, and discards its banner: whatever it prints before it reads its input.
-    fn ask_program(&mut self) -> Result<Vec<Vec<u8>>, Trouble> {
+    /// Sends the batch to the program, which it starts if necessary. Returns a line for each event.
+    fn ask_program(&mut self) -> Result<Vec<u8>, Trouble> {
+        let cannot_start = |error| Trouble::Before(format!("it can't be started: {error}"));
         let program = match &mut self.program {
             Some(program) => program,
-            None => {
-                let started = Program::start(&self.stage.program, &self.command)?;
-                let program = self.program.insert(started);
-                let limit =
-                    if self.gets_full_timeout_to_start { self.stage.timeout.0 } else { USUAL_START_TIME };
-                program.skip_banner(limit, self.gets_full_timeout_to_start)?;
-                program
-            }
+            none => none.insert(Program::start(&self.command).map_err(cannot_start)?),
         };
         program.ask(&self.lines, self.events.len(), self.stage.timeout.0)
     }
 
     /// Records the events that the program has refused. Returns the data to publish for each event, which is
     /// `None` if the response is a refusal, empty or `null`.
-    fn record_responses(&mut self, responses: Vec<Vec<u8>>) -> Vec<Option<Replacement>> {
+    fn record_responses(&mut self, responses: &[u8]) -> Vec<Option<Replacement>> {
         let mut to_publish = Vec::new();
         let sent_lines = self.lines[..].split(|byte| *byte == b'\n');
+        let responses = responses.split(|byte| *byte == b'\n');
         for ((sequence, response), sent_line) in self.events.iter().zip(responses).zip(sent_lines) {
             let response = response.trim_ascii();
             // A key such as `error` may be ordinary data if the stage publishes the responses, or if the
@@ -145,27 +128,17 @@ impl Exec {
     }
 
     /// Stops the program, because any further output would be mistaken for responses to the next events.
-    /// Returns:
-    /// - `Failure::Attempt` if an event may have caused the `trouble`. Several of these make a dead letter.
-    /// - `Failure::Wait` otherwise, which retries without limit.
     fn stop_program_after(&mut self, trouble: Trouble) -> Failure {
-        // Dropping the `Program` stops it.
-        self.program = None;
-        match trouble {
-            Trouble::EventsBlameless(reason) => Failure::Wait(reason),
-            // The first SIGTERM since the last response probably comes from a service manager, such as
-            // systemd, and not from an event.
-            Trouble::Terminated(reason) if !self.had_sigterm_since_response => {
-                self.had_sigterm_since_response = true;
-                Failure::Wait(reason)
-            }
-            // A repeated SIGTERM, like any other failure, may be caused by an event.
-            Trouble::EventsSuspect(reason) | Trouble::Terminated(reason) => Failure::Attempt(reason),
-            // The extra lines may be a start-up banner that came late. So give the next start more time.
-            Trouble::MaybeBanner(reason) => {
-                self.gets_full_timeout_to_start = true;
-                Failure::Wait(reason)
-            }
+        // The first SIGTERM since the last response probably comes from a service manager, such as systemd.
+        let is_excused = self.program.take().is_some_and(|mut it| it.was_terminated())
+            && !std::mem::replace(&mut self.had_sigterm_since_response, true);
+        let (Trouble::Before(reason) | Trouble::After(reason)) = &trouble;
+        let reason = format!("the program `{}` has failed: {reason}", self.stage.program);
+        // Several failed attempts make a dead letter, whereas waiting has no limit.
+        if matches!(trouble, Trouble::After(_)) && !is_excused {
+            Failure::Attempt(reason)
+        } else {
+            Failure::Wait(reason)
         }
     }
 }
@@ -251,7 +224,7 @@ impl Handler for Exec {
         self.deliveries.find_targets()?;
         let responses = self.ask_program().map_err(|trouble| self.stop_program_after(trouble))?;
         self.had_sigterm_since_response = false;
-        let to_publish = self.record_responses(responses);
+        let to_publish = self.record_responses(&responses);
         if let Some(to) = &self.stage.to {
             self.deliveries.replace_data(to, to_publish);
             self.deliveries.send()?;

@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::process::Child;
 
 /// How the `syscall` file begins during a `read` or `readv` of descriptor 0. x86-64 has its own syscall
 /// numbers, while aarch64 and later architectures share a common set.
@@ -17,11 +18,11 @@ const STDIN_READ_PREFIXES: [&[u8]; 2] =
 pub(super) struct InputThread(File);
 
 impl InputThread {
-    /// Searches for a thread that is blocked reading the pipe right now. `process` is the id of the stage's
-    /// program, and `pipe` is the inode of the pipe that is its standard input.
-    pub(super) fn find(process: u32, pipe: u64) -> Option<Self> {
+    /// Searches for a thread that is blocked reading the standard input of `program` right now.
+    pub(super) fn find(program: &Child) -> Option<Self> {
+        let process = program.id();
         // This is what the link `/proc/PID/fd/0` points to if the standard input is that pipe.
-        let pipe = format!("pipe:[{pipe}]");
+        let pipe = format!("pipe:[{}]", rustix::fs::fstat(program.stdin.as_ref()?).ok()?.st_ino);
         if let Some(thread) = Self::find_in(process, &pipe) {
             return Some(thread);
         }
