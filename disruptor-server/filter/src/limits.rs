@@ -63,13 +63,16 @@ pub struct Allowance {
     pub granted_bytes: usize,
     /// Stops the filter.
     pub stop: Option<StopCheck>,
+    /// Whether the filter fails if it orders a string and a number, or tests a number's digits against it. jq
+    /// would order every string after every number.
+    pub is_strict: bool,
 }
 
 impl Allowance {
     /// Grants all the memory that a filter may use for an event of this size.
     #[must_use]
     pub fn new(event_bytes: usize) -> Self {
-        Self { event_bytes, granted_bytes: usize::MAX, stop: None }
+        Self { event_bytes, granted_bytes: usize::MAX, stop: None, is_strict: false }
     }
 
     /// Returns the filter's memory limit. A larger grant has no effect.
@@ -103,6 +106,8 @@ pub(crate) enum Limit {
     Operations,
     Memory,
     Result,
+    /// See [`Allowance::is_strict`].
+    Comparison,
     /// The caller has stopped the filter.
     Stop,
 }
@@ -122,6 +127,11 @@ impl Limit {
             }
             Self::Result => {
                 format!("the map's result is larger than {} MiB", allowance.max_result_bytes() >> 20)
+            }
+            Self::Comparison => {
+                "the filter compares a string with a number; use `tonumber` or `tostring`, or \
+                                 declare the CSV column as a `number`"
+                    .to_owned()
             }
             Self::Stop => "the filter was stopped".to_owned(),
         }

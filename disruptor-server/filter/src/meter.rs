@@ -47,6 +47,7 @@ struct Meter {
     steps: Cell<u64>,
     depth: Cell<u32>,
     exceeded: Cell<Option<Limit>>,
+    is_strict: Cell<bool>,
     run: Cell<u64>,
 }
 
@@ -62,6 +63,7 @@ thread_local! {
             steps: Cell::new(0),
             depth: Cell::new(0),
             exceeded: Cell::new(None),
+            is_strict: Cell::new(false),
             run: Cell::new(0),
         }
     };
@@ -78,6 +80,7 @@ impl Drop for Run<'_> {
             meter.operations.set(UNLIMITED);
             meter.memory_bytes.set(UNLIMITED);
             meter.depth.set(0);
+            meter.is_strict.set(false);
             meter.exceeded.set(None);
         });
     }
@@ -91,6 +94,7 @@ pub(crate) fn measure<T>(allowance: &mut Allowance, run: impl FnOnce() -> T) -> 
         meter.later_operations.set(allowance.max_operations() - CHECK_INTERVAL_OPERATIONS);
         meter.memory_bytes.set(allowance.max_memory_bytes().min(allowance.granted_bytes).min(UNLIMITED));
         meter.steps.set(MAX_STEPS);
+        meter.is_strict.set(allowance.is_strict);
         meter.run.set(meter.run.get() + 1);
     });
     // Moving the check is cheaper than cloning its `Arc` for each event.
@@ -98,6 +102,14 @@ pub(crate) fn measure<T>(allowance: &mut Allowance, run: impl FnOnce() -> T) -> 
     let _run = Run(&mut allowance.stop);
     let result = run();
     METER.with(|meter| meter.exceeded.get()).map_or(Ok(result), Err)
+}
+
+/// Ends the run if it is [strict](Allowance::is_strict).
+#[cold]
+pub(crate) fn refuse_comparison() {
+    if METER.with(|meter| meter.is_strict.get()) {
+        exceed(Limit::Comparison);
+    }
 }
 
 /// Returns a number that distinguishes the current run from this thread's earlier runs.

@@ -1,7 +1,7 @@
 //! Arithmetic and comparisons.
 
 use crate::json::described;
-use crate::meter::{Charged, check_room, nested, spend, spend_scan};
+use crate::meter::{Charged, check_room, nested, refuse_comparison, spend, spend_scan};
 use crate::number;
 use crate::value::{Map, Shared, Str, Value};
 
@@ -35,13 +35,26 @@ impl Operator {
             Self::Divide => return divide(&left, right),
             Self::Remainder => return remainder(&left, right),
             Self::Otherwise => return Ok(if left.is_true() { left } else { right.clone() }),
+            _ => self.compare(&left, right),
+        }))
+    }
+
+    #[inline]
+    fn compare(self, left: &Value<'_>, right: &Value<'_>) -> bool {
+        if let (Value::String(text), other) | (other, Value::String(text)) = (left, right)
+            && let Some(number) = other.as_f64()
+            && (!matches!(self, Self::Equal | Self::NotEqual) || text.trim().parse() == Ok(number))
+        {
+            refuse_comparison();
+        }
+        match self {
             Self::Equal => left.equals(right),
             Self::NotEqual => !left.equals(right),
             Self::Less => left.compare(right).is_lt(),
             Self::LessOrEqual => left.compare(right).is_le(),
             Self::Greater => left.compare(right).is_gt(),
-            Self::GreaterOrEqual => left.compare(right).is_ge(),
-        }))
+            _ => left.compare(right).is_ge(),
+        }
     }
 }
 

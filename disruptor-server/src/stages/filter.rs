@@ -32,7 +32,7 @@ impl<'a> Kind<'a> for Filter<'a> {
     fn build(&self, context: &Context<'_>) -> Recipe {
         // A `View` runs a list of filters and maps. Here the list has only this stage.
         let view = match context.compiled {
-            Some(compiled) => View::new(vec![compiled.clone()]),
+            Some(compiled) => View::new(vec![compiled.clone()]).strict(),
             None => View::default(),
         };
         Recipe::new(move || Ok(Pure { view: view.clone() }))

@@ -110,7 +110,7 @@ fn run_jq(key: &str, view: &mut View, event: &Event<'_>) -> Result<bool, Unroute
 /// Compiles a filter of the stage with this name. Returns an empty view if the definition omits the filter.
 fn compile_view(name: &str, filter: Option<&str>, is_map: bool) -> View {
     let Some(filter) = filter else { return View::default() };
-    View::new(vec![PureStage::compile(name, filter, is_map).expect("the filter was checked")])
+    View::new(vec![PureStage::compile(name, filter, is_map).expect("the filter was checked")]).strict()
 }
 
 impl Router {

@@ -155,7 +155,8 @@ pub(crate) struct View {
 /// A clone has the same stages, but no account and no stop check.
 impl Clone for View {
     fn clone(&self) -> Self {
-        Self::new(self.stages.clone())
+        let clone = Self::new(self.stages.clone());
+        if self.allowance.is_strict { clone.strict() } else { clone }
     }
 }
 
@@ -178,6 +179,13 @@ impl View {
             memory: Account::default().empty(Use::Filters),
             awaited_grant: None,
         }
+    }
+
+    /// Makes the view fail on an event for which it compares a string with a number. Only the view that decides
+    /// an event does that. Those that repeat a decision must keep the results of stored events.
+    pub(crate) fn strict(mut self) -> Self {
+        self.allowance.is_strict = true;
+        self
     }
 
     /// Returns a view of those of the named stages that are among `filters_and_maps`.
