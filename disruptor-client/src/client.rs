@@ -41,13 +41,13 @@ impl Client {
         self.create_from(serde_json::to_vec(definition).map_err(Error::data)?)
     }
 
-    /// Like [`create`](Self::create), but takes a definition in TOML, YAML or JSON.
+    /// Like [`create`](Self::create), but takes a definition in YAML or JSON.
     pub fn create_from(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails, Error> {
         self.http
             .json(&Call::new("POST /api/v1/disruptor", &[]).body("text/plain", text.as_ref()).idempotent())
     }
 
-    /// Returns the errors of a definition in TOML, YAML or JSON, without creating a pipeline.
+    /// Returns the errors of a definition in YAML or JSON, without creating a pipeline.
     pub fn validate(&self, text: impl AsRef<[u8]>) -> Result<Vec<Problem>, Error> {
         let call = Call::new("POST /api/v1/validate", &[]).body("text/plain", text.as_ref()).idempotent();
         self.http.json::<Validity>(&call).map(|validity| validity.problems)

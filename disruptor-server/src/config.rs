@@ -8,7 +8,6 @@ mod badbatch;
 mod effective;
 mod unworkable;
 
-use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -16,7 +15,6 @@ use disruptor_api::{Defaults, Definition, Problem, build};
 use disruptor_engine::config::Document;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use crate::Error;
 use crate::pipeline::{Allowed, Pipeline, StageKinds, check_together};
@@ -68,8 +66,7 @@ impl Config {
     /// of a single pipeline. Fails if the file has no pipeline.
     pub(crate) fn open_any(path: &Path, kinds: &mut StageKinds) -> Result<Self, Error> {
         let document = Document::open(path)?;
-        let keys: BTreeMap<String, IgnoredAny> = document.get()?;
-        let has = |key: &str| keys.contains_key(key);
+        let has = |key: &str| document.value().get(key).is_some();
         let has_server_tables = ["server", "allow", "defaults"].into_iter().any(has);
         // A file without `pipelines` is a configuration too if it has a server's tables, unless it has a
         // top-level `name`. Only a pipeline's definition has that key.

@@ -120,7 +120,7 @@ fn write_example(path: &Path) -> Result<(), CommandError> {
         Some("yaml" | "yml") => Format::Yaml,
         _ => return Ok(file.write_all(EXAMPLE.as_bytes())?),
     };
-    write_data(&mut file, format, &Document::parse("example.toml", EXAMPLE.as_bytes())?.get::<Value>()?)
+    write_data(&mut file, format, Document::parse("example.toml", EXAMPLE.as_bytes())?.value())
 }
 
 /// Returns the settings of a server, each with its value and its origin. Secrets are hidden.

@@ -147,12 +147,14 @@ fn ask(url: &str) -> Result<String, CommandError> {
     let token = if io::stdin().is_terminal() {
         rpassword::prompt_password(format!("Token for {url}: ")).map_err(failed)?
     } else {
-        let mut line = String::new();
-        io::stdin().lock().read_line(&mut line).map_err(failed)?;
-        line
+        disruptor_decode::Utf8Reader::new(io::stdin())
+            .lines()
+            .next()
+            .transpose()
+            .map_err(failed)?
+            .unwrap_or_default()
     };
-    // Files may begin with a byte order mark.
-    let token = token.trim_start_matches('\u{feff}').trim().to_owned();
+    let token = token.trim().to_owned();
     if token.is_empty() {
         return Err(CommandError::usage("the token is empty")
             .help("`disruptor config token NAME` creates a token for a server"));

@@ -226,7 +226,7 @@ fn errors_have_the_cause_and_the_remedy() {
         missing.status() == Some(404) && missing.to_string().contains("choose from `orders`"),
         "{missing}"
     );
-    let Err(Error::Refused(refusal)) = client.create_from("name = 'a'\nsize = 100\n") else {
+    let Err(Error::Refused(refusal)) = client.create_from("name: a\nsize: 100\n") else {
         panic!("a queue can't have 100 slots");
     };
     assert_eq!((refusal.problems[0].line, refusal.problems.len()), (Some(2), 1));

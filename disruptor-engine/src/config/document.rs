@@ -1,27 +1,30 @@
 //! A configuration that is parsed, but not yet deserialized.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
 use disruptor_api::{Code, build};
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
-use super::node::{Node, Value};
-use super::text::{decode, line_and_column, offset_in_source};
-use super::{ConfigError, Format, Problem, read};
+use super::places::{Places, child};
+use super::{ConfigError, Format, Problem, problem};
 
 /// The maximum size of a configuration file.
 const MAX_FILE_BYTES: u64 = 16 << 20;
 
-/// A parsed document, from which you can read any `T: Deserialize`. It records the location of every key and
-/// value.
+/// Reading stops after this many errors.
+const MAX_PROBLEMS: usize = 100;
+
+/// A parsed document, from which you can read any `T: Deserialize`. It records the location of every value.
 #[derive(Clone, Debug)]
 pub struct Document {
     name: String,
-    format: Format,
     text: String,
-    root: Node,
+    value: Value,
+    places: Places,
     unsupported_keys: &'static [(&'static str, &'static str)],
 }
 
@@ -31,47 +34,47 @@ impl Document {
     /// # Errors
     /// Fails like [`parse`](Self::parse), and also if the file can't be read or is larger than 16 MiB.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
-        let path = path.as_ref();
-        let name = path.display().to_string();
-        let failed = |text: String| build!(Problem { file: file(&name), ..Problem::new(text) });
+        let name = path.as_ref().display().to_string();
         let mut bytes = Vec::new();
-        let file = File::open(path).map_err(|error| failed(format!("cannot open the file: {error}")))?;
-        // Read one byte more than the limit, to tell a file that is too large from one that just fits.
-        let read = file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes);
-        read.map_err(|error| failed(format!("cannot read the file: {error}")))?;
-        if bytes.len() as u64 > MAX_FILE_BYTES {
-            return Err(failed("the file exceeds 16 MiB, the maximum size of a configuration".into()).into());
+        match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)) {
+            Ok(length) if length as u64 <= MAX_FILE_BYTES => Self::parse(&name, &bytes),
+            Ok(_) => Err(in_file(&name, Problem::new("the file exceeds 16 MiB")).into()),
+            Err(error) => Err(in_file(&name, Problem::new(format!("cannot read the file: {error}"))).into()),
         }
-        Self::parse(&name, &bytes)
     }
 
-    /// Parses a document. The extension of `name` determines the format. If there is no extension, the format
-    /// is detected from the content. `name` appears in errors and may be empty.
+    /// Parses a document in the [format of its name](Format::of_name).
     ///
     /// # Errors
-    /// Returns a [`ConfigError`] with the location of every syntax error that the parser can report.
+    /// Returns a [`ConfigError`] with the first syntax error.
     pub fn parse(name: &str, bytes: &[u8]) -> Result<Self, ConfigError> {
-        let in_this_file = |mut problems: Vec<Problem>| {
-            for problem in &mut problems {
-                problem.file = file(name);
-                problem.code = Code::Syntax;
+        Self::parse_as(Format::of_name(name), name, bytes)
+    }
+
+    /// Parses a document in this format. `name` appears in errors, and may be empty.
+    ///
+    /// # Errors
+    /// Fails like [`parse`](Self::parse).
+    pub fn parse_as(format: Format, name: &str, bytes: &[u8]) -> Result<Self, ConfigError> {
+        let failed = |problem: Problem| in_file(name, problem.code(Code::Syntax));
+        let text = disruptor_decode::to_string(bytes)
+            .map_err(|error| failed(build!(Problem { help: error.help, ..Problem::new(error.text) })))?;
+        let text = text.replace("\r\n", "\n").replace('\r', "\n");
+        let parsed = format.parse(&text).and_then(|(value, places)| match value {
+            Value::String(_) => Err((0, "this is one string, and no table of keys".to_owned())),
+            _ => Ok((value, places)),
+        });
+        let (value, places) = parsed.map_err(|error| {
+            let mut problem = problem::of_syntax(&text, error);
+            if format == Format::Yaml && !name.ends_with("ml") {
+                let help = "for TOML, name the file `*.toml`, or send it as `application/toml`";
+                problem.help.get_or_insert(help.to_owned());
             }
-            ConfigError { problems }
-        };
-        let text = decode(bytes).map_err(|error| in_this_file(error.problems))?;
-        // `detected` is needed even if there is an extension, to report a wrong extension below.
-        let detected = Format::of_text(&text);
-        let format = Format::of_name(name).unwrap_or(detected);
-        let root = match format.parse(&text) {
-            Ok(root) => root,
-            Err(_) if detected != format && detected.parse(&text).is_ok() => {
-                let message = format!("the file's extension says {format}, but its content is {detected}");
-                let help = format!("rename the file to end in `.{}`", detected.to_string().to_lowercase());
-                return Err(in_this_file(vec![Problem::new(message).help(help)]));
-            }
-            Err(problems) => return Err(in_this_file(problems)),
-        };
-        Ok(Self { name: name.to_owned(), format, text, root, unsupported_keys: &[] })
+            failed(problem)
+        })?;
+        // A file that has only comments is an empty table.
+        let value = if value.is_null() { json!({}) } else { value };
+        Ok(Self { name: name.to_owned(), text, value, places, unsupported_keys: &[] })
     }
 
     /// Lists unsupported keys that users may know from other software, each with the reason why it is
@@ -81,89 +84,90 @@ impl Document {
         Self { unsupported_keys: keys, ..self }
     }
 
-    /// Removes the key at a JSON pointer, if there is one.
-    pub fn remove(&mut self, pointer: &str) {
-        self.root.take(pointer);
-    }
-
-    /// Moves the key at the JSON pointer `from` to the pointer `to`. Returns whether the key was moved.
-    ///
-    /// This creates any missing tables above `to`. If `to` already has a value, that value stays, and the key
-    /// at `from` is only removed. Errors about a moved key still show its original place in the text.
-    pub fn rename(&mut self, from: &str, to: &str) -> bool {
-        self.root.take(from).is_some_and(|entry| self.root.insert(to, entry))
-    }
-
-    /// Replaces the value of the key at a JSON pointer, if there is one. Errors about the new value show the
-    /// place of the old one.
-    ///
-    /// # Errors
-    /// Fails like [`parse`](Self::parse) if `json` isn't JSON.
-    pub fn replace(&mut self, pointer: &str, json: &str) -> Result<(), ConfigError> {
-        // The parser expects a table at the top, so wrap the value in one, and take it out again below.
-        let mut parsed = Self::parse("value.json", format!("{{\"value\": {json}}}").as_bytes())?.root;
-        if let Some(old) = self.root.get_mut(pointer)
-            && let Some(mut new) = parsed.take("/value")
-        {
-            // The new value's byte ranges refer to the wrapper's text. Give it the old value's range instead.
-            new.value.set_all_ranges(&old.range);
-            *old = new.value;
-        }
-        Ok(())
-    }
-
-    /// Returns the text's format.
+    /// Returns the whole document.
     #[must_use]
-    pub fn format(&self) -> Format {
-        self.format
+    pub fn value(&self) -> &Value {
+        &self.value
+    }
+
+    /// Removes the key at a JSON pointer, and returns its value. [`locate`](Self::locate) still finds it.
+    pub fn take(&mut self, pointer: &str) -> Option<Value> {
+        take(&mut self.value, pointer)
+    }
+
+    /// Adds a key and any missing tables above it, unless it exists. Errors about it show the place of the
+    /// key `from`.
+    pub fn put(&mut self, pointer: &str, value: Value, from: &str) {
+        let Some((parent, key)) = pointer.rsplit_once('/') else { return };
+        self.put(parent, json!({}), from);
+        if let Some(Value::Object(table)) = self.value.pointer_mut(parent)
+            && !table.contains_key(key)
+        {
+            table.insert(key.to_owned(), value);
+            self.places.copy(from, pointer);
+        }
     }
 
     /// Reads the whole document. Use `#[serde(deny_unknown_fields)]`, so that misspelt keys are errors.
     ///
     /// # Errors
-    /// Returns a [`ConfigError`] with every error.
+    /// Returns a [`ConfigError`] with the errors up to the first one in a required value.
     pub fn get<T: DeserializeOwned>(&self) -> Result<T, ConfigError> {
-        let source = read::Source { text: &self.text, is_yaml: self.format == Format::Yaml };
-        read::read(&self.root, source).map_err(|faults| ConfigError {
-            problems: faults.into_iter().map(|it| self.problem_of(it)).collect(),
-        })
+        let (mut root, mut problems) = (Cow::Borrowed(&self.value), Vec::<Problem>::new());
+        while problems.len() < MAX_PROBLEMS {
+            let error = match serde_path_to_error::deserialize(&*root) {
+                Ok(read) if problems.is_empty() => return Ok(read),
+                Ok(_) => break,
+                Err(error) => error,
+            };
+            let pointer = error.path().iter().fold(String::new(), |pointer, it| match it {
+                serde_path_to_error::Segment::Seq { index } => child(&pointer, index),
+                key => child(&pointer, key),
+            });
+            let message = error.inner().to_string();
+            if let Some(value) = root.to_mut().pointer_mut(&pointer)
+                && let Some(meant) = self.untyped_as(&pointer, value, &message)
+            {
+                *value = meant;
+                continue;
+            }
+            // Serde stops at an error, so remove each invalid key, and try again. Its table may then lack it.
+            let is_below = |it: &Problem| it.pointer.iter().any(|it| it.starts_with(&format!("{pointer}/")));
+            if !problems.iter().any(is_below) {
+                problems.push(problem::of_value(error.path(), &message, self.unsupported_keys).at(&pointer));
+            }
+            if take(root.to_mut(), &pointer).is_none() {
+                break;
+            }
+        }
+        let mut error = self.locate_all(problems);
+        error.problems.sort_by_key(|it| (it.line, it.column));
+        Err(error)
     }
 
-    /// Converts a deserialization error into a problem with its file, line and column.
-    fn problem_of(&self, mut fault: read::Fault) -> Problem {
-        let own_range = fault.take_range();
-        let mut problem = self.locate(fault.into_problem(self.unsupported_keys));
-        // `locate` points at the faulty value. If the fault has a byte range of its own, point there.
-        if let Some(range) = own_range {
-            let (line, column) = line_and_column(&self.text, range.start);
-            problem.line = Some(line);
-            problem.column = Some(column);
+    /// In YAML, the expected type decides whether `1.10` is a string, and what a key without a value holds.
+    /// `message` is serde's error for `value`.
+    fn untyped_as(&self, pointer: &str, value: &Value, message: &str) -> Option<Value> {
+        match (value, message.rsplit_once(", expected ")?.1) {
+            (Value::Null, "a sequence") => Some(json!([])),
+            (Value::Null, table) if table == "a map" || table.starts_with("struct ") => Some(json!({})),
+            (Value::Number(_) | Value::Bool(_), "a string") => {
+                Some(self.places.get(pointer)?.literal.clone()?.into())
+            }
+            _ => None,
         }
-        problem
     }
 
     /// Adds the file, line and column to a problem that has a JSON pointer. Use this for errors that
     /// validation finds after [`get`](Self::get).
     #[must_use]
     pub fn locate(&self, problem: Problem) -> Problem {
-        let (line, column) = line_and_column(&self.text, self.offset_in_text(&problem));
-        build!(Problem { file: file(&self.name), line: Some(line), column: Some(column), ..problem })
-    }
-
-    /// Returns the byte of the text at which a problem is shown.
-    fn offset_in_text(&self, problem: &Problem) -> usize {
-        let found = self.root.find_closest(problem.pointer.as_deref().unwrap_or_default());
-        let range = &found.node.range;
-        match (&found.node.value, problem.offset) {
-            // `offset` is a byte within the string's value, such as the place of an error in a filter. The
-            // source text may add quotes and escapes.
-            (Value::Text(value), Some(offset)) if found.is_exact => {
-                range.start + offset_in_source(&self.text[range.clone()], value, offset as usize)
-            }
-            // A table or a list is shown at its key, if it has one.
-            (Value::Table(_) | Value::List(_), _) => found.key_range.unwrap_or(range).start,
-            _ => range.start,
-        }
+        let pointer = problem.pointer.as_deref().unwrap_or_default();
+        let range = self.places.closest(pointer).map(|it| it.range.clone()).unwrap_or_default();
+        let value = self.value.pointer(pointer).and_then(Value::as_str).zip(problem.offset);
+        let inside =
+            value.and_then(|(value, at)| offset_in(self.text.get(range.clone())?, value, at as usize));
+        in_file(&self.name, problem::at(&self.text, range.start + inside.unwrap_or(0), problem))
     }
 
     /// Like [`locate`](Self::locate), for several problems.
@@ -173,9 +177,22 @@ impl Document {
     }
 }
 
-/// Returns the file name for a problem. A document with an empty name has none.
-fn file(name: &str) -> Option<Box<str>> {
-    if name.is_empty() { None } else { Some(name.into()) }
+fn take(root: &mut Value, pointer: &str) -> Option<Value> {
+    let (parent, key) = pointer.rsplit_once('/')?;
+    root.pointer_mut(parent)?.as_object_mut()?.remove(key)
+}
+
+/// Translates a byte of a string, such as the place of an error in a filter, to the string's source. That
+/// may add quotes, and fold or indent lines.
+fn offset_in(source: &str, value: &str, byte: usize) -> Option<usize> {
+    let start = source.find(value.split_whitespace().next()?)?;
+    let skipped = value.get(..byte)?.matches(|it: char| !it.is_whitespace()).count();
+    let mut rest = source[start..].match_indices(|it: char| !it.is_whitespace());
+    Some(rest.nth(skipped).map_or(source.trim_end().len(), |(at, _)| start + at))
+}
+
+fn in_file(name: &str, problem: Problem) -> Problem {
+    build!(Problem { file: (!name.is_empty()).then(|| name.into()), ..problem })
 }
 
 #[cfg(test)]
@@ -249,8 +266,7 @@ mod tests {
                 [text.into(), text.replace('\n', "\r\n").into(), format!("\u{FEFF}{text}").into(), utf16]
             {
                 let named: Config = Document::parse(name, &bytes).expect("valid").get().expect("valid");
-                let unnamed: Config = Document::parse("", &bytes).expect("valid").get().expect("valid");
-                assert_eq!((&named, &unnamed), (&expected, &expected), "{name}");
+                assert_eq!(named, expected, "{name}");
             }
         }
     }
@@ -261,16 +277,16 @@ mod tests {
         b:\n    \
                     http:\n      ulr: x\n";
         let expected = "\
-a.yaml:1:1: there is no key `nmae`
+a.yaml:1:7: there is no key `nmae`
 help: write `name`
-a.yaml:2:7: expected a whole number from 0 to 4294967295, found -1
-a.yaml:3:8: `MiB` is not a unit of time
+a.yaml:2:7: `size`: invalid value: integer `-1`, expected u32
+a.yaml:3:8: `pause`: `MiB` is not a unit of time
 help: the units are ns, µs, ms, s, min, h and days, as in \"10 ms\"
-a.yaml:4:9: `ms` is not a unit of size
+a.yaml:4:9: `memory`: `ms` is not a unit of size
 help: the units are B, KiB, MiB, GiB and TiB, or kB, MB, GB and TB for powers of 1,000, as in \"64 MiB\"
-a.yaml:6:10: `fliter` is not a valid choice
+a.yaml:6:3: `stages.save`: `fliter` is not a valid choice
 help: write `filter`
-a.yaml:9:7: there is no key `ulr`
+a.yaml:9:12: there is no key `ulr`
 help: write `url`";
         assert_eq!(errors("a.yaml", text), expected);
     }
@@ -315,26 +331,40 @@ help: write `url`";
     #[test]
     fn a_missing_key_and_a_wrong_type_are_explained() {
         assert_eq!(errors("a.toml", "size = 8\n"), "a.toml:1:1: the key `name` is missing");
-        let expected = "a.json:1:11: expected a string, found 7\nhelp: write \"7\"";
+        let expected = "a.json:1:11: `name`: invalid type: integer `7`, expected a string";
         assert_eq!(errors("a.json", "{ \"name\": 7 }"), expected);
-        assert_eq!(read("a.yaml", "name: 007").expect("a text without quotes").name, "007");
-        let expected =
-            "a.toml:2:8: expected a whole number from 0 to 4294967295, found \"8\"\nhelp: remove the quotes";
-        assert_eq!(errors("a.toml", "name = 'a'\nsize = '8'"), expected);
-        let expected = "a.toml:2:11: expected a list, found \"a\"\nhelp: put it in brackets: [\"a\"]";
-        assert_eq!(errors("a.toml", "name = 'a'\ntargets = 'a'"), expected);
+        let expected = "a.toml:2:8: `size`: invalid type: string \"nan\", expected u32";
+        assert_eq!(errors("a.toml", "name = 'a'\nsize = nan"), expected);
+    }
+
+    #[test]
+    fn a_value_without_quotes_keeps_its_text() {
+        for name in ["007", "1.10", "no", "0x1F", "1e3", "123456789012345678901234567890"] {
+            let config = read("a.yaml", &format!("name: {name}\nstages:\ntargets:\n")).expect(name);
+            assert_eq!((&*config.name, config.stages.len(), config.targets.len()), (name, 0, 0));
+        }
+        assert_eq!(read("a.toml", "name = 2026-01-02").expect("a date").name, "2026-01-02");
+        assert!(errors("a.yaml", "size: &a 10\nname: *a").starts_with("a.yaml:2:1: `name`: invalid type"));
+    }
+
+    #[test]
+    fn a_text_without_a_format_is_yaml_or_json() {
+        assert_eq!(read("", "{\n\t\"name\":\"\\ud83d\\ude00\"\n}").expect("JSON").name, "😀");
+        assert_eq!(read("a.conf", YAML), read("application/toml", TOML));
+        assert!(errors("a.conf", "name = 'a'\nsize = 8").contains("name the file `*.toml`"));
+        assert!(errors("a.conf", "[server]\nsize = 8").contains("name the file `*.toml`"));
     }
 
     #[test]
     fn a_syntax_error_has_its_place_and_a_remedy_for_look_alikes() {
         let found = errors("a.toml", "name = 'a'\nsize = \u{201C}8\u{201D}");
-        assert!(found.starts_with("a.toml:2:8: ") && found.ends_with("straight ones: \" or '"), "{found}");
+        assert!(found.starts_with("a.toml:2:8: ") && found.contains("(U+201C) with a plain"), "{found}");
         let found = errors("a.yaml", "name: a\nstages:\n\tsave: journal\n");
-        assert!(found.starts_with("a.yaml:3:") && found.contains("indent with spaces"), "{found}");
+        assert!(found.starts_with("a.yaml:3:") && found.contains("tab"), "{found}");
         let found = errors("a.json", "{\"name\": \"a\",\n \"name\": \"b\"}");
-        assert_eq!(found, "a.json:2:2: the key `name` is here twice\nhelp: remove one of them");
-        let found = errors("a.json", "name = 'a'\nsize = 8");
-        assert!(found.contains("rename the file to end in `.toml`"), "{found}");
+        assert_eq!(found, "a.json:2:2: this key is here twice");
+        let latin = Document::parse("a.toml", b"a = 1\nb = 'gr\xF6\xDFe'").expect_err("Latin-1").to_string();
+        assert!(latin.contains("line 2, byte 8: this isn't UTF-8"), "{latin}");
     }
 
     #[test]
@@ -377,9 +407,9 @@ help: write `url`";
 
     #[test]
     fn an_absent_key_is_explained() {
-        let document = Document::parse("", b"name = 'a'\nTimeSlice = 5").expect("valid");
+        let document = Document::parse("", b"name: a\nTimeSlice: 5").expect("valid");
         let error = document.absent(&[("time_slice", "stages have threads of their own")]).get::<Config>();
-        let expected = "2:1: there is no key `TimeSlice`\nhelp: stages have threads of their own";
+        let expected = "2:12: there is no key `TimeSlice`\nhelp: stages have threads of their own";
         assert_eq!(error.expect_err("an unknown key").to_string(), expected);
     }
 }

@@ -206,8 +206,7 @@ impl EngineConfig {
         Self::read(Document::open(path)?)
     }
 
-    /// Parses a configuration. The extension of `name` determines the format; without one, it is detected
-    /// from the content.
+    /// Parses a configuration. The extension of `name` determines the format, which is YAML without one.
     ///
     /// # Errors
     /// Fails in the same cases as [`open`](Self::open).

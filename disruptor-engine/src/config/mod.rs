@@ -16,27 +16,15 @@
 //!
 //! let document = Document::parse("gateway.toml", b"timeout = '10 ms'\nbufer = '64 MiB'\n").unwrap();
 //! let error = document.get::<Gateway>().err().unwrap();
-//! assert_eq!(error.to_string(), "gateway.toml:2:1: there is no key `bufer`\nhelp: write `buffer`");
+//! assert_eq!(error.to_string(), "gateway.toml:2:9: there is no key `bufer`\nhelp: write `buffer`");
 //! ```
-//!
-//! | module | purpose |
-//! |---|---|
-//! | `text` | decodes files as people save them |
-//! | `format` | detects the format, and parses each into the same tree |
-//! | `node` | the tree, in which every key and value has its location |
-//! | `read` | reads any `T: Deserialize` from the tree |
-//! | `document` | ties these together |
-//! | `keep` | retention; the other units are in `disruptor-api` |
-//! | `engine` | the configuration of an [`Engine`](crate::Engine) |
 
 mod document;
 mod engine;
 mod format;
 mod keep;
-mod node;
+mod places;
 mod problem;
-mod read;
-mod text;
 
 pub use disruptor_api::{ByteSize, CoreList, Cores, Problem, TimeSpan};
 pub use document::Document;

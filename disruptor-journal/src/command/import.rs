@@ -1,6 +1,6 @@
 //! Reads the lines of an export.
 
-use std::io::{self, BufRead, BufReader, Read};
+use std::io::{self, BufRead, Read};
 use std::path::Path;
 
 use disruptor_runtime::Sequence;
@@ -13,14 +13,9 @@ use crate::options::Options;
 /// The number of events that are written together.
 const BATCH_EVENTS: u64 = 1_024;
 
-/// Returns the text as UTF-8. A byte order mark may say that it is UTF-16.
-fn decoded<R: Read>(file: R) -> impl Read + use<R> {
-    encoding_rs_io::DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(file)
-}
-
 /// Adds the events of an export. Returns how many were added, and how many the journal already had.
 pub(super) fn import(directory: &Path, file: impl Read) -> io::Result<(u64, u64)> {
-    let mut lines = BufReader::with_capacity(1 << 20, decoded(file));
+    let mut lines = disruptor_decode::Utf8Reader::new(file);
     let mut journal: Option<Journal> = None;
     // Hold back each event until the next line is read, to know whether it is the last event.
     let mut last: Option<Vec<u8>> = None;

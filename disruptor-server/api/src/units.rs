@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
+use serde::de::{Deserialize, Deserializer, Error};
 use serde::{Serialize, Serializer};
 
 /// A duration with its unit: `"10 ms"`, `"1.5 s"`, `"1 h 30 min"`.
@@ -252,6 +252,12 @@ macro_rules! as_text {
             }
         }
 
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                Written::deserialize(deserializer)?.into_text().parse().map_err(D::Error::custom)
+            }
+        }
+
         #[cfg(feature = "schemars")]
         impl schemars::JsonSchema for $name {
             fn schema_name() -> std::borrow::Cow<'static, str> {
@@ -297,118 +303,31 @@ as_text!(Retention, {
     "examples": ["all", "7 days", "10 GiB"],
 });
 
-impl<'de> Deserialize<'de> for Retention {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        String::deserialize(deserializer)?.parse().map_err(D::Error::custom)
+/// A value with a unit, in any form that a configuration may give it.
+#[derive(serde::Deserialize)]
+#[serde(untagged, expecting = "expected a string, such as \"10 ms\", \"64 MiB\" or \"0-3\"")]
+enum Written {
+    Text(String),
+    Number(serde_json::Number),
+    List(Vec<usize>),
+}
+
+impl Written {
+    fn into_text(self) -> String {
+        match self {
+            Self::Text(text) => text,
+            Self::Number(number) => number.to_string(),
+            Self::List(cores) => Vec::from_iter(cores.iter().map(usize::to_string)).join(","),
+        }
     }
 }
 
-impl<'de> Deserialize<'de> for TimeSpan {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Words;
+impl FromStr for Cores {
+    type Err = String;
 
-        impl Visitor<'_> for Words {
-            type Value = TimeSpan;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a duration such as \"10 ms\"")
-            }
-
-            fn visit_str<E: Error>(self, text: &str) -> Result<TimeSpan, E> {
-                text.parse().map_err(E::custom)
-            }
-
-            fn visit_i64<E: Error>(self, number: i64) -> Result<TimeSpan, E> {
-                self.visit_str(&number.to_string())
-            }
-
-            fn visit_u64<E: Error>(self, number: u64) -> Result<TimeSpan, E> {
-                self.visit_str(&number.to_string())
-            }
-
-            fn visit_f64<E: Error>(self, number: f64) -> Result<TimeSpan, E> {
-                self.visit_str(&number.to_string())
-            }
-        }
-
-        deserializer.deserialize_any(Words)
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "auto" { Ok(Self::Auto) } else { text.parse().map(Self::List) }
     }
-}
-
-impl<'de> Deserialize<'de> for ByteSize {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Words;
-
-        impl Visitor<'_> for Words {
-            type Value = ByteSize;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a size such as \"64 MiB\"")
-            }
-
-            fn visit_str<E: Error>(self, text: &str) -> Result<ByteSize, E> {
-                text.parse().map_err(E::custom)
-            }
-
-            fn visit_i64<E: Error>(self, number: i64) -> Result<ByteSize, E> {
-                self.visit_str(&number.to_string())
-            }
-
-            fn visit_u64<E: Error>(self, number: u64) -> Result<ByteSize, E> {
-                Ok(ByteSize(number))
-            }
-        }
-
-        deserializer.deserialize_any(Words)
-    }
-}
-
-impl<'de> Deserialize<'de> for CoreList {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        text_of_cores(deserializer)?.parse().map_err(D::Error::custom)
-    }
-}
-
-impl<'de> Deserialize<'de> for Cores {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = text_of_cores(deserializer)?;
-        if text == "auto" { Ok(Self::Auto) } else { text.parse().map(Self::List).map_err(D::Error::custom) }
-    }
-}
-
-/// Deserializes a list of cores as a string, converting a number or an array of numbers.
-fn text_of_cores<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
-    struct Words;
-
-    impl<'de> Visitor<'de> for Words {
-        type Value = String;
-
-        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("cores such as \"0-3,8\"")
-        }
-
-        fn visit_str<E>(self, text: &str) -> Result<String, E> {
-            Ok(text.to_owned())
-        }
-
-        fn visit_i64<E>(self, core: i64) -> Result<String, E> {
-            Ok(core.to_string())
-        }
-
-        fn visit_u64<E>(self, core: u64) -> Result<String, E> {
-            Ok(core.to_string())
-        }
-
-        fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<String, A::Error> {
-            let mut cores = Vec::new();
-            while let Some(core) = items.next_element::<usize>()? {
-                cores.push(core.to_string());
-            }
-            Ok(cores.join(","))
-        }
-    }
-
-    deserializer.deserialize_any(Words)
 }
 
 #[cfg(test)]

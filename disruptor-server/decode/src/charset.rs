@@ -1,12 +1,36 @@
-//! Converts chunked input to UTF-8.
+//! Turns bytes into text: UTF-8, or UTF-16 with a byte order mark. Events, configurations and exports all
+//! pass through here.
 
 use std::fmt;
+use std::io::{self, BufRead, Read};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use encoding_rs::{DecoderResult, Encoding, UTF_8};
 
-use crate::compression::container;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Location, utf8};
+
+/// The magic numbers of binary formats. Only gzip and zstd can be read.
+pub(crate) const CONTAINERS: [(&[u8], &str); 9] = [
+    (b"\x1f\x8b", "gzip"),
+    (b"\x28\xb5\x2f\xfd", "zstd"),
+    // Files written by pzstd begin with a skippable zstd frame.
+    (b"\x50\x2a\x4d\x18", "zstd"),
+    (b"\xfd7zX", "xz"),
+    (b"BZh9", "bzip2"),
+    (b"\x04\x22\x4d\x18", "lz4"),
+    (b"7z\xbc\xaf", "7z"),
+    (b"PK\x03\x04", "zip or xlsx"),
+    (b"\xd0\xcf\x11\xe0", "xls"),
+];
+
+/// Returns the name of the container whose magic number begins these bytes.
+#[inline]
+pub(crate) fn container(head: &[u8]) -> Option<&'static str> {
+    if matches!(head, [b'{' | b'[', ..]) {
+        return None;
+    }
+    CONTAINERS.iter().find(|(magic, _)| head.starts_with(magic)).map(|(_, name)| *name)
+}
 
 pub(crate) enum Charset {
     /// Buffers the first bytes until they reveal the encoding.
@@ -36,6 +60,52 @@ impl fmt::Debug for Charset {
 pub fn to_utf8(text: Bytes) -> Result<Bytes, Error> {
     let (text, error) = Charset::default().convert(text, true);
     error.map_or(Ok(text), Err)
+}
+
+/// Like [`to_utf8`], and checks the result.
+///
+/// # Errors
+/// Fails like [`to_utf8`], and also at invalid UTF-8.
+pub fn to_string(bytes: &[u8]) -> Result<String, Error> {
+    utf8(&to_utf8(Bytes::copy_from_slice(bytes))?, Location::default()).map(str::to_owned)
+}
+
+/// Like [`to_utf8`], for a reader.
+#[derive(Debug)]
+pub struct Utf8Reader<R> {
+    source: R,
+    charset: Option<Charset>,
+    text: Bytes,
+}
+
+impl<R: Read> Utf8Reader<R> {
+    /// Starts at the beginning of a text.
+    pub fn new(source: R) -> Self {
+        Self { source, charset: Some(Charset::default()), text: Bytes::new() }
+    }
+}
+
+impl<R: Read> BufRead for Utf8Reader<R> {
+    fn fill_buf(&mut self) -> io::Result<&[u8]> {
+        while let Some(charset) = self.charset.as_mut().filter(|_| self.text.is_empty()) {
+            let mut chunk = vec![0; 64 << 10];
+            let length = self.source.read(&mut chunk)?;
+            let (text, error) = charset.convert(Bytes::from(chunk).slice(..length), length == 0);
+            self.text = error.map_or(Ok(text), Err).map_err(io::Error::other)?;
+            self.charset.take_if(|_| length == 0);
+        }
+        Ok(&self.text)
+    }
+
+    fn consume(&mut self, amount: usize) {
+        self.text.advance(amount);
+    }
+}
+
+impl<R: Read> Read for Utf8Reader<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        self.fill_buf()?.read(into).inspect(|read| self.consume(*read))
+    }
 }
 
 impl Charset {

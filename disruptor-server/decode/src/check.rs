@@ -1,4 +1,5 @@
-//! Validates JSON several times as fast as a parser. Every published event passes through here.
+//! Validates JSON faster than `serde_json` can skip it, and limits its depth, which that doesn't.
+//! Every published event passes through here.
 
 use std::ops::Range;
 
@@ -48,6 +49,9 @@ pub(crate) fn find_elements(text: &[u8], max_elements: usize) -> Option<Vec<Rang
     let mut ranges = Vec::with_capacity(text.len() / 100 + 1);
     loop {
         let begin = skip_space(text, at + 1);
+        if ranges.is_empty() && text.get(begin) == Some(&b']') && skip_space(text, begin + 1) == text.len() {
+            return Some(ranges);
+        }
         let end = find_end(text, begin)?;
         ranges.push(begin..end);
         at = skip_space(text, end);
@@ -232,7 +236,7 @@ mod tests {
 
     fn assert_agrees(text: &str) {
         assert_eq!(is_value(text.as_bytes()), serde_json::from_str::<IgnoredAny>(text).is_ok(), "{text:?}");
-        let elements = serde_json::from_str::<Vec<&RawValue>>(text).ok().filter(|all| !all.is_empty());
+        let elements = serde_json::from_str::<Vec<&RawValue>>(text).ok();
         assert_eq!(
             find_elements(text.as_bytes(), usize::MAX)
                 .map(|all| all.into_iter().map(|it| &text[it]).collect::<Vec<_>>()),

@@ -5,39 +5,15 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 use bytes::{Buf, Bytes};
 use flate2::bufread::MultiGzDecoder;
-use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
+use zstd::zstd_safe::{DCtx, InBuffer, OutBuffer, get_error_name};
 
-/// The magic numbers of binary formats. Only gzip and zstd can be read.
-const CONTAINERS: [(&[u8], &str); 9] = [
-    (b"\x1f\x8b", "gzip"),
-    (b"\x28\xb5\x2f\xfd", "zstd"),
-    // Files written by pzstd begin with a skippable zstd frame.
-    (b"\x50\x2a\x4d\x18", "zstd"),
-    (b"\xfd7zX", "xz"),
-    (b"BZh9", "bzip2"),
-    (b"\x04\x22\x4d\x18", "lz4"),
-    (b"7z\xbc\xaf", "7z"),
-    (b"PK\x03\x04", "zip or xlsx"),
-    (b"\xd0\xcf\x11\xe0", "xls"),
-];
+use crate::charset::{CONTAINERS, container};
 
 /// The memory of a decompressor, besides the window of zstd.
 const STATE_BYTES: usize = 512 << 10;
 
-/// The maximum size of a decompressed zstd block.
-const MAX_BLOCK_BYTES: usize = 128 << 10;
-
 /// The maximum size of a chunk that a [`Decompressor`] returns.
 const CHUNK_BYTES: usize = 64 << 10;
-
-/// Returns the name of the container whose magic number begins these bytes.
-#[inline]
-pub(crate) fn container(head: &[u8]) -> Option<&'static str> {
-    if matches!(head, [b'{' | b'[', ..]) {
-        return None;
-    }
-    CONTAINERS.iter().find(|(magic, _)| head.starts_with(magic)).map(|(_, name)| *name)
-}
 
 /// The result of [`decompress`].
 #[non_exhaustive]
@@ -57,7 +33,7 @@ pub fn decompress<'a>(source: impl Read + Send + 'a) -> io::Result<Decompressed<
 }
 
 /// Like [`decompress`], but calls `reserve` with the number of bytes that the decompressor is about to need.
-/// For zstd, this can be up to 256 MiB, and can change with each frame. `reserve` is dropped together with
+/// For zstd, this can be up to 129 MiB, and can change with each frame. `reserve` is dropped together with
 /// the reader's buffers.
 ///
 /// # Errors
@@ -73,147 +49,74 @@ pub fn decompress_with<'a>(
     while could_be(&head) && source.by_ref().take(1).read_to_end(&mut head)? > 0 {}
     let container = container(&head);
     let whole = Read::chain(Cursor::new(head), source);
-    let reader: Box<dyn Read + Send> = match container {
-        None => Box::new(whole),
-        Some("gzip") => Box::new(Gzip { decoder: MultiGzDecoder::new(BufReader::new(whole)), reserve }),
-        Some("zstd") => Box::new(Zstd::new(BufReader::new(whole), reserve)),
+    let codec = match container {
+        None => return Ok(Decompressed { reader: Box::new(whole), is_compressed: false }),
+        Some("gzip") => Codec::gzip(BufReader::new(whole)),
+        Some("zstd") => Codec::zstd(BufReader::new(whole)),
         Some(name) => {
             let text = format!("this is {name} data; only plain text, gzip and zstd can be read");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
     };
-    Ok(Decompressed { reader, is_compressed: container.is_some() })
+    Ok(Decompressed { reader: Box::new(Reserving(codec, reserve)), is_compressed: true })
 }
 
-struct Gzip<R, F> {
-    decoder: MultiGzDecoder<R>,
-    reserve: F,
-}
+struct Reserving<R, F>(Codec<R>, F);
 
-impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Read for Gzip<R, F> {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        (self.reserve)(STATE_BYTES)?;
-        self.decoder.read(into)
-    }
-}
-
-/// Returns the window size from the header of a zstd frame (RFC 8878, section 3.1.1.1), or `None` if the
-/// window is the frame's whole content.
-fn window_bytes(head: &[u8]) -> Option<u64> {
-    let [_, _, _, _, descriptor, window, ..] = *head else { return None };
-    let base = 1_u64 << (10 + (window >> 3));
-    (descriptor & 0x20 == 0).then_some(base + base / 8 * u64::from(window & 7))
-}
-
-/// Reads all frames of a source. The library's own reader stops after the first frame, and can't continue
-/// after [`io::ErrorKind::WouldBlock`], so the library only gets complete headers and blocks.
-struct Zstd<R, F> {
-    reserve: F,
-    source: R,
-    decoder: FrameDecoder,
-    is_in_frame: bool,
-    has_checksum: bool,
-    window_bytes: usize,
-    /// The part of the next header or block that has arrived.
-    staged: Vec<u8>,
-    /// The remaining bytes of a skippable frame.
-    skipped_bytes: usize,
-}
-
-impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Zstd<R, F> {
-    fn new(source: R, reserve: F) -> Self {
-        let (is_in_frame, has_checksum, window_bytes, staged, skipped_bytes) = Default::default();
-        let decoder = FrameDecoder::new();
-        Self { reserve, source, decoder, is_in_frame, has_checksum, window_bytes, staged, skipped_bytes }
-    }
-
-    /// Skips the rest of a skippable frame, and reads until `staged` has this many bytes.
-    fn stage(&mut self, bytes: usize) -> io::Result<()> {
-        while self.skipped_bytes > 0 || self.staged.len() < bytes {
-            let available = self.source.fill_buf()?;
-            if available.is_empty() {
-                return Err(io::Error::other("the data ends in the middle of a frame"));
-            }
-            let skipped = self.skipped_bytes.min(available.len());
-            let end = available.len().min(skipped + bytes.saturating_sub(self.staged.len()));
-            self.staged.extend_from_slice(&available[skipped..end]);
-            self.skipped_bytes -= skipped;
-            self.source.consume(end);
-        }
-        Ok(())
-    }
-
-    /// Begins the next frame. Returns false at the end. RFC 8878, section 3.1, specifies the headers.
-    fn begin(&mut self) -> io::Result<bool> {
-        let descriptor = loop {
-            self.stage(0)?;
-            if self.staged.is_empty() && self.source.fill_buf()?.is_empty() {
-                return Ok(false);
-            }
-            self.stage(5)?;
-            match self.staged[..5] {
-                [0x28, 0xb5, 0x2f, 0xfd, descriptor] => break usize::from(descriptor),
-                [0x50..=0x5f, 0x2a, 0x4d, 0x18, _] => self.stage(8)?,
-                _ => return Err(io::Error::other("a frame doesn't begin with the magic number of zstd")),
-            }
-            self.skipped_bytes = (&self.staged[4..]).get_u32_le() as usize;
-            self.staged.clear();
-        };
-        let is_single = descriptor >> 5 & 1;
-        self.stage(6 - is_single + [0, 1, 2, 4][descriptor & 3] + [is_single, 2, 4, 8][descriptor >> 6])?;
-        // A reused decoder would keep the buffer of an earlier frame, which the reservation doesn't cover.
-        self.decoder = FrameDecoder::new();
-        self.decoder.init(&self.staged[..]).map_err(io::Error::other)?;
-        // `content_size` returns 0 if the frame header doesn't include the size.
-        let content = Some(self.decoder.content_size()).filter(|bytes| *bytes > 0);
-        let window = window_bytes(&self.staged).into_iter().chain(content).min().unwrap_or(0);
-        self.window_bytes = usize::try_from(window).unwrap_or(usize::MAX / 4);
-        // Reserve twice the window, because the library's buffer must be larger than the window and grows by
-        // doubling.
-        (self.reserve)(2 * self.window_bytes + STATE_BYTES)?;
-        self.staged.clear();
-        (self.is_in_frame, self.has_checksum) = (true, descriptor & 4 != 0);
-        Ok(true)
-    }
-
-    fn decode_block(&mut self) -> io::Result<()> {
-        self.stage(3)?;
-        let header = (&self.staged[..]).get_uint_le(3) as usize;
-        let (is_last, is_repeated_byte) = (header & 1 == 1, header >> 1 & 3 == 1);
-        let content = if is_repeated_byte { 1 } else { (header >> 3).min(MAX_BLOCK_BYTES) };
-        self.stage(3 + content + if is_last && self.has_checksum { 4 } else { 0 })?;
-        let one = BlockDecodingStrategy::UptoBlocks(1);
-        self.decoder.decode_blocks(&self.staged[..], one).map_err(io::Error::other)?;
-        self.staged.clear();
-        Ok(())
-    }
-
-    /// Like `read`, but decodes at most one block. Returns `None` if that has produced no output.
-    fn step(&mut self, into: &mut [u8]) -> io::Result<Option<usize>> {
-        if !self.is_in_frame && !self.begin()? {
-            return Ok(Some(0));
-        }
-        if self.decoder.can_collect() == 0 && !self.decoder.is_finished() {
-            self.decode_block()?;
-        }
-        let read = self.decoder.read(into)?;
-        if self.decoder.is_finished() && self.decoder.can_collect() == 0 {
-            self.is_in_frame = false;
-            if self.has_checksum
-                && self.decoder.get_checksum_from_data() != self.decoder.get_calculated_checksum()
-            {
-                return Err(io::Error::other("the checksum of a frame is wrong"));
-            }
-        }
-        Ok(Some(read).filter(|read| *read > 0 || into.is_empty()))
-    }
-}
-
-impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Read for Zstd<R, F> {
+impl<R: BufRead, F: FnMut(usize) -> io::Result<()>> Read for Reserving<R, F> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         loop {
-            if let Some(read) = self.step(into)? {
+            // The OS provides a new window's pages only as they are filled.
+            let read = self.0.step(into)?;
+            self.1(self.0.max_bytes())?;
+            if let Some(read) = read {
                 return Ok(read);
+            }
+        }
+    }
+}
+
+enum Codec<R> {
+    Gzip(Box<MultiGzDecoder<R>>),
+    /// The library's own reader doesn't say how much memory it has taken.
+    Zstd {
+        source: R,
+        context: DCtx<'static>,
+        is_in_frame: bool,
+        has_output: bool,
+    },
+}
+
+impl<R: BufRead> Codec<R> {
+    fn gzip(source: R) -> Self {
+        Self::Gzip(Box::new(MultiGzDecoder::new(source)))
+    }
+
+    fn zstd(source: R) -> Self {
+        Self::Zstd { source, context: DCtx::create(), is_in_frame: false, has_output: false }
+    }
+
+    fn max_bytes(&self) -> usize {
+        if let Self::Zstd { context, .. } = self { context.sizeof() } else { 2 * CHUNK_BYTES }
+    }
+
+    /// Like `read`, but returns `None` if the input at hand has produced no output.
+    fn step(&mut self, into: &mut [u8]) -> io::Result<Option<usize>> {
+        match self {
+            Self::Gzip(decoder) => decoder.read(into).map(Some),
+            Self::Zstd { source, context, is_in_frame, has_output } => {
+                let mut input = InBuffer::around(if *has_output { &[] } else { source.fill_buf()? });
+                if input.src.is_empty() && !*has_output {
+                    let cut = || io::Error::other("the data ends in the middle of a frame");
+                    return if *is_in_frame { Err(cut()) } else { Ok(Some(0)) };
+                }
+                let mut output = OutBuffer::around(into);
+                let awaited = context.decompress_stream(&mut output, &mut input);
+                *is_in_frame = awaited.map_err(|code| io::Error::other(get_error_name(code)))? > 0;
+                *has_output = *is_in_frame && output.pos() == output.capacity();
+                let consumed = input.pos();
+                source.consume(consumed);
+                Ok(Some(output.pos()).filter(|read| *read > 0 || output.capacity() == 0))
             }
         }
     }
@@ -248,35 +151,31 @@ impl Read for Pushed {
     }
 }
 
-type NoReservation = fn(usize) -> io::Result<()>;
-
-enum Codec {
-    Gzip(Box<MultiGzDecoder<Pushed>>),
-    Zstd(Box<Zstd<Pushed, NoReservation>>),
-}
-
 /// Decompresses data that arrives in chunks, such as the body of a request. It never blocks.
-pub struct Decompressor(Codec);
+pub struct Decompressor {
+    codec: Codec<Pushed>,
+    produced_bytes: usize,
+}
 
 impl Decompressor {
     /// Creates a decompressor for one or more gzip members.
     #[must_use]
     pub fn gzip() -> Self {
-        Self(Codec::Gzip(Box::new(MultiGzDecoder::new(Pushed::default()))))
+        Self { codec: Codec::gzip(Pushed::default()), produced_bytes: 0 }
     }
 
     /// Creates a decompressor for one or more zstd frames.
     #[must_use]
     pub fn zstd() -> Self {
-        Self(Codec::Zstd(Box::new(Zstd::new(Pushed::default(), |_| Ok(())))))
+        Self { codec: Codec::zstd(Pushed::default()), produced_bytes: 0 }
     }
 
     /// Supplies the next compressed bytes, or `None` at the end of the input. Call this only after
     /// [`next_chunk`](Self::next_chunk) has asked for input.
     pub fn push(&mut self, bytes: Option<Bytes>) {
-        let source = match &mut self.0 {
+        let source = match &mut self.codec {
             Codec::Gzip(decoder) => decoder.get_mut(),
-            Codec::Zstd(decoder) => &mut decoder.source,
+            Codec::Zstd { source, .. } => source,
         };
         *source = Pushed { has_ended: bytes.is_none(), bytes: bytes.unwrap_or_default() };
     }
@@ -285,9 +184,8 @@ impl Decompressor {
     /// [`next_chunk`](Self::next_chunk).
     #[must_use]
     pub fn needed_bytes(&self) -> usize {
-        let Codec::Zstd(zstd) = &self.0 else { return 2 * CHUNK_BYTES };
         // Streaming compressors declare a large window even for little data, and it is filled gradually.
-        STATE_BYTES + 2 * zstd.window_bytes.min((zstd.decoder.blocks_decoded() + 1) * MAX_BLOCK_BYTES)
+        self.codec.max_bytes().min(STATE_BYTES + self.produced_bytes) + CHUNK_BYTES
     }
 
     /// Does a bounded amount of work, and returns the decompressed bytes, which may be empty. Returns `None`
@@ -298,11 +196,9 @@ impl Decompressor {
     /// the data is damaged or truncated.
     pub fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         let mut chunk = vec![0; CHUNK_BYTES];
-        let read = match &mut self.0 {
-            Codec::Gzip(decoder) => Some(decoder.read(&mut chunk)?),
-            Codec::Zstd(decoder) => decoder.step(&mut chunk)?,
-        };
+        let read = self.codec.step(&mut chunk)?;
         chunk.truncate(read.unwrap_or(0));
+        self.produced_bytes += chunk.len();
         chunk.shrink_to_fit();
         Ok((read != Some(0)).then(|| chunk.into()))
     }
@@ -314,7 +210,6 @@ mod tests {
 
     use flate2::Compression;
     use flate2::write::GzEncoder;
-    use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
     use super::*;
 
@@ -345,7 +240,7 @@ mod tests {
         assert_eq!(read(frame).expect("readable").0, "a");
         let refuse = |bytes: usize| Err(io::Error::other(format!("{} MiB", bytes >> 20)));
         let mut found = decompress_with(&frame[..], refuse).expect("zstd");
-        assert_eq!(found.reader.read(&mut [0]).expect_err("refused").to_string(), "128 MiB");
+        assert_eq!(found.reader.read(&mut [0]).expect_err("refused").to_string(), "64 MiB");
     }
 
     #[test]
@@ -355,7 +250,12 @@ mod tests {
             compressed.write_all(text.as_bytes()).expect("written");
             compressed.finish().expect("compressed")
         };
-        let zstd = |text: &str| compress_to_vec(text.as_bytes(), CompressionLevel::Fastest);
+        let zstd = |text: &str| {
+            let mut compressed = zstd::Encoder::new(Vec::new(), 1).expect("an encoder");
+            compressed.include_checksum(true).expect("it is supported");
+            compressed.write_all(text.as_bytes()).expect("written");
+            compressed.finish().expect("compressed")
+        };
         // zstd files may have frames that readers must skip.
         let skipped = b"\x50\x2a\x4d\x18\x03\0\0\0abc";
         for compressed in [[gzip("a"), gzip("b")].concat(), [&zstd("a")[..], skipped, &zstd("b")].concat()] {

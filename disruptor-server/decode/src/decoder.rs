@@ -3,17 +3,13 @@
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::charset::Charset;
-use crate::check::{is_value, skip_space};
-use crate::error::{Error, ErrorKind, Location};
+use crate::check::skip_space;
+use crate::error::{Error, ErrorKind};
 use crate::events::Events;
-use crate::lines::{End, Lines, is_closed};
+use crate::lines::{End, HEAD_BYTES, Lines};
 use crate::options::{Format, Options, Schema};
 use crate::table::{BATCH_FACTOR, Table};
-use crate::values::{Values, is_unfinished};
-
-/// The maximum number of bytes of the first line that are used to detect the format. The line can be very
-/// long, because it may hold a whole array of events.
-const MAX_FIRST_LINE_BYTES: usize = 64 << 10;
+use crate::values::Values;
 
 /// Decodes input that arrives in chunks. [`push`](Self::push) each chunk, and iterate to get the complete
 /// events. After an error, iteration continues with the next line, row or value, unless the error [is
@@ -38,10 +34,8 @@ pub struct Decoder {
 
 #[derive(Debug)]
 enum Layout {
-    /// The format will be detected from the first non-blank line. The number counts the blank lines skipped
-    /// so far.
-    Unknown(u64),
     Lines(Lines),
+    /// Within one JSON value that spans lines, or one array of events.
     Values(Values),
     Table(Box<Table>),
     Failed,
@@ -52,10 +46,8 @@ impl Decoder {
     #[must_use]
     pub fn new(options: Options) -> Self {
         let layout = match options.format {
-            Format::Ndjson => Layout::Lines(Lines::new(true, 0)),
-            Format::Text => Layout::Lines(Lines::new(false, 0)),
-            Format::Csv => Layout::Table(Box::new(Table::new(options.csv.clone(), 0))),
-            Format::Json | Format::JsonOrNdjson | Format::NdjsonFile => Layout::Unknown(0),
+            Format::Csv => Layout::Table(Box::new(Table::new(options.csv.clone()))),
+            format => Layout::Lines(Lines::new(format, 0)),
         };
         Self {
             options,
@@ -72,7 +64,7 @@ impl Decoder {
     /// Starts at a [`checkpoint`](Self::checkpoint), after the given number of lines.
     #[must_use]
     pub fn resume(options: Options, lines: u64) -> Self {
-        let layout = Layout::Lines(Lines::new(options.format != Format::Text, lines));
+        let layout = Layout::Lines(Lines::new(options.format, lines));
         Self { charset: Charset::Utf8, layout, ..Self::new(options) }
     }
 
@@ -105,23 +97,17 @@ impl Decoder {
         let mut at = match &self.layout {
             Layout::Values(values) => values.at,
             Layout::Table(table) => table.at,
-            Layout::Unknown(_) | Layout::Lines(_) | Layout::Failed => return None,
+            Layout::Lines(_) | Layout::Failed => return None,
         };
         let (space, text) = self.text.split_at(skip_space(&self.text, 0));
         at.advance(space);
         memchr::memchr2(b'\n', b'\r', text).map(|_| at.lines + 1)
     }
 
-    /// Returns the detected format. `Json` stands for arrays and values that span lines.
+    /// Whether the last events are lines, and not part of a table or of an unfinished array.
     #[must_use]
-    pub fn format(&self) -> Option<Format> {
-        match self.layout {
-            Layout::Lines(_) if self.options.format == Format::Text => Some(Format::Text),
-            Layout::Lines(_) => Some(Format::Ndjson),
-            Layout::Values(_) => Some(Format::Json),
-            Layout::Table(_) => Some(Format::Csv),
-            Layout::Unknown(_) | Layout::Failed => None,
-        }
+    pub fn is_at_lines(&self) -> bool {
+        matches!(self.layout, Layout::Lines(_))
     }
 
     /// Returns the CSV schema, as far as it is known.
@@ -161,6 +147,7 @@ impl Decoder {
         let may_complete = end != End::Open
             || !matches!(self.layout, Layout::Lines(_) | Layout::Table(_))
             || self.text.len() + chunk.len() > self.options.max_event_bytes
+            || (self.text.len()..self.text.len() + chunk.len() + 1).contains(&HEAD_BYTES)
             || self.text.ends_with(b"\r")
             || memchr::memchr2(b'\n', b'\r', &chunk).is_some();
         self.is_starved &= !may_complete;
@@ -175,44 +162,6 @@ impl Decoder {
             text.extend_from_slice(&chunk);
             self.text = text.freeze();
         }
-    }
-
-    /// Detects the format from the first non-blank line, once that has arrived.
-    fn choose_layout(&mut self, mut lines_before: u64) {
-        let blank = &self.text[..skip_space(&self.text, 0)];
-        let blank =
-            if blank.len() == self.text.len() { blank.strip_suffix(b"\r").unwrap_or(blank) } else { blank };
-        let blank = &blank[..memchr::memrchr2(b'\n', b'\r', blank).map_or(0, |last| last + 1)];
-        let mut at = Location::after_lines(lines_before);
-        at.advance(blank);
-        lines_before = at.lines;
-        self.text.advance(blank.len());
-        self.layout = Layout::Unknown(lines_before);
-
-        let head = &self.text[..self.text.len().min(MAX_FIRST_LINE_BYTES)];
-        let line_break = memchr::memchr2(b'\n', b'\r', head);
-        let line = head[..line_break.unwrap_or(head.len())].trim_ascii();
-        let is_cut = line_break.is_none() && head.len() == MAX_FIRST_LINE_BYTES;
-        let is_whole =
-            line_break.is_some() || self.end >= End::Flushed || self.end == End::Idle && is_closed(line);
-        if !is_cut && (!is_whole || line.is_empty()) {
-            return;
-        }
-        let is_array = line.starts_with(b"[");
-        let holds_events = is_array
-            && match self.options.format {
-                Format::Json => true,
-                Format::NdjsonFile => false,
-                _ => matches!(line.get(skip_space(line, 1)), Some(b'{' | b']')),
-            };
-        let is_unfinished = is_unfinished(line);
-        self.layout = if holds_events && (is_unfinished || is_value(line))
-            || is_unfinished && !is_cut && (is_array || line.starts_with(b"{"))
-        {
-            Layout::Values(Values::new(is_array, lines_before))
-        } else {
-            Layout::Lines(Lines::new(true, lines_before))
-        };
     }
 }
 
@@ -231,18 +180,25 @@ impl Iterator for Decoder {
             if self.is_starved {
                 return None;
             }
-            if let Layout::Unknown(lines_before) = self.layout {
-                self.choose_layout(lines_before);
-            }
             let (text, end, max_bytes) = (&self.text, self.end, self.options.max_event_bytes);
             let step = match &mut self.layout {
                 Layout::Lines(lines) => lines.split(text, end, max_bytes),
                 Layout::Values(values) => values.split(text, end, max_bytes),
                 Layout::Table(table) => table.split(text, end, max_bytes),
-                Layout::Unknown(_) | Layout::Failed => Default::default(),
+                Layout::Failed => Default::default(),
             };
             self.text.advance(step.consumed);
-            self.is_starved = step.error.is_none() && !step.is_full;
+            let next = match &self.layout {
+                Layout::Lines(lines) if step.has_more => Some(Layout::Values(Values::new(lines.count))),
+                Layout::Values(values) if values.has_ended() => {
+                    Some(Layout::Lines(Lines::new(self.options.format, values.at.lines)))
+                }
+                _ => None,
+            };
+            self.is_starved = step.error.is_none() && !step.has_more && next.is_none();
+            if let Some(next) = next {
+                self.layout = next;
+            }
             if self.is_starved && self.text.len() < step.consumed {
                 // Copy a short remainder. Otherwise it would keep the whole buffer allocated while the sender
                 // is idle.
@@ -266,7 +222,7 @@ impl Options {
     }
 }
 
-/// Decodes a complete input.
+/// Decodes a complete table, or complete NDJSON.
 ///
 /// # Errors
 /// Returns the first [`Error`] in it.

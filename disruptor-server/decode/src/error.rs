@@ -101,8 +101,18 @@ impl Error {
         }
     }
 
+    /// Like [`not_a_value`](Self::not_a_value), for input in which other values may follow.
+    #[cold]
+    pub(crate) fn in_first_value(text: &[u8], at: Location) -> Self {
+        let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
+        match values.next() {
+            Some(Err(error)) => Self::not_json(&error, at),
+            _ => Self::not_a_value(&text[..values.byte_offset()], at),
+        }
+    }
+
     /// Translates the error of a parser that began at `at`.
-    pub(crate) fn not_json(error: &serde_json::Error, at: Location) -> Self {
+    fn not_json(error: &serde_json::Error, at: Location) -> Self {
         let line = error.line() as u64 + at.lines;
         let column = error.column() + if error.line() == 1 { at.bytes } else { 0 };
         let text = error.to_string();

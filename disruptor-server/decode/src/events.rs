@@ -4,11 +4,9 @@ use std::iter;
 use std::ops::Range;
 
 use bytes::Bytes;
-use serde::de::IgnoredAny;
-use serde_json::value::RawValue;
 
 use crate::charset::to_utf8;
-use crate::check::{find_elements, is_value};
+use crate::check::{find_elements, find_end, skip_space};
 use crate::error::{Error, ErrorKind, Location, utf8};
 
 /// Events that share one buffer.
@@ -43,70 +41,27 @@ impl Events {
         Self::new(text, ranges, true)
     }
 
-    /// Finds the events in a complete request: a JSON value, an array of events, or several values. `is_untyped`
-    /// says that the request has no content type of its own, as with `curl --data`.
+    /// Finds the events in a complete request: a JSON value, an array of events, or several values.
+    /// `is_untyped` says that the request has no content type of its own, as with `curl --data`.
     ///
     /// # Errors
-    /// Returns the first [`Error`] in the request.
-    pub fn find(body: Bytes, is_untyped: bool) -> Result<Self, Error> {
-        Self::find_at_most(body, is_untyped, usize::MAX)
-    }
-
-    /// Like [`find`](Self::find), but limits the number of events. Use this to bound memory: the index entry
-    /// for a very short event is larger than the event itself.
-    ///
-    /// # Errors
-    /// Fails like [`find`](Self::find), or with [`ErrorKind::TooLarge`] if there are more than `max_events`.
-    pub fn find_at_most(body: Bytes, is_untyped: bool, max_events: usize) -> Result<Self, Error> {
-        let check_count = |count: usize| {
-            if count <= max_events {
-                return Ok(());
-            }
-            Err(Error::new(ErrorKind::TooLarge, format!("there are more than {max_events} events")))
-        };
+    /// Returns the first [`Error`] in the request, or [`ErrorKind::TooLarge`] if there are more than
+    /// `max_events`. That bounds the memory: the index entry for a very short event is larger than the event.
+    pub fn find(body: Bytes, is_untyped: bool, max_events: usize) -> Result<Self, Error> {
         let text = to_utf8(body)?;
-        let start = Location::default();
-        let json = utf8(&text, start)
+        utf8(&text, Location::default())
             .map_err(|error| error.help("save it as UTF-8, or send it as application/octet-stream"))?;
-        let range_of = |part: &str| {
-            let begin = part.as_ptr().addr() - json.as_ptr().addr();
-            begin..begin + part.len()
+        let (ranges, is_array) = match find_elements(&text, max_events) {
+            Some(elements) => (elements, true),
+            None => (find_values(&text, max_events)?, false),
         };
-        // Fast path for the most common request, which has one event on one line.
-        let event = json.trim_ascii();
-        if event.starts_with('{')
-            && memchr::memchr2(b'\n', b'\r', event.as_bytes()).is_none()
-            && is_value(event.as_bytes())
-        {
-            let ranges = iter::once(range_of(event)).collect();
-            return Ok(Self::new(text, ranges, true));
+        if ranges.len() > max_events {
+            return Err(Error::new(ErrorKind::TooLarge, format!("there are more than {max_events} events")));
         }
-        // Next, try an array of events, which is the usual format of larger requests.
-        if let Some(ranges) = find_elements(json.as_bytes(), max_events) {
-            check_count(ranges.len())?;
-            return Ok(Self::json(text, ranges));
-        }
-        let mut ranges = find_values(json, max_events).map_err(|error| Error::not_json(&error, start))?;
-        check_count(ranges.len())?;
-        let stripped = "`curl --data` removed the line breaks: use `curl --data-binary @FILE` to keep them";
-        let hint = (is_untyped && ranges.len() > 1 && !json.contains(['\n', '\r'])).then_some(stripped);
-        if ranges.is_empty() {
-            return Err(Error::no_event());
-        }
-        if ranges.len() == 1 && event.starts_with('[') {
-            // Count the elements first, which allocates nothing, and check the limit before collecting them.
-            let count = serde_json::from_str::<Vec<IgnoredAny>>(json).map_or(0, |elements| elements.len());
-            check_count(count)?;
-            let elements: Vec<&RawValue> =
-                serde_json::from_str(json).map_err(|error| Error::not_json(&error, start))?;
-            ranges = elements.iter().map(|element| range_of(element.get())).collect();
-        }
-        if let Some(deep) = ranges.iter().find(|range| !is_value(&text[(*range).clone()])) {
-            let mut at = start;
-            at.advance(&text[..deep.start]);
-            return Err(Error::not_a_value(&text[deep.clone()], at));
-        }
-        Ok(Self { hint, ..Self::json(text, ranges) })
+        let is_stripped =
+            is_untyped && !is_array && ranges.len() > 1 && memchr::memchr2(b'\n', b'\r', &text).is_none();
+        let hint = "`curl --data` removed the line breaks: use `curl --data-binary @FILE` to keep them";
+        Ok(Self { hint: is_stripped.then_some(hint), ..Self::json(text, ranges) })
     }
 
     /// Drops the first events.
@@ -184,16 +139,21 @@ impl<'a> Part<'a> {
 }
 
 /// Returns the ranges of all JSON values in a text. The search stops once there are more than `max_values`.
-fn find_values(text: &str, max_values: usize) -> serde_json::Result<Vec<Range<usize>>> {
-    let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
-    let mut ranges = Vec::new();
-    loop {
-        let after_last = values.byte_offset();
-        match values.next().filter(|_| ranges.len() <= max_values) {
-            None => return Ok(ranges),
-            Some(value) => value?,
+fn find_values(text: &[u8], max_values: usize) -> Result<Vec<Range<usize>>, Error> {
+    let (mut ranges, mut begin) = (Vec::with_capacity(1), skip_space(text, 0));
+    while begin < text.len() && ranges.len() <= max_values {
+        // Otherwise `2026-01-02` would be five numbers.
+        let is_delimited = |end: &usize| {
+            !text[end - 1].is_ascii_alphanumeric()
+                || text.get(*end).is_none_or(|it| b" \t\r\n{[\"".contains(it))
         };
-        let end = values.byte_offset();
-        ranges.push(end - text[after_last..end].trim_ascii_start().len()..end);
+        let Some(end) = find_end(text, begin).filter(is_delimited) else {
+            let mut at = Location::default();
+            at.advance(&text[..begin]);
+            return Err(Error::in_first_value(&text[begin..], at));
+        };
+        ranges.push(begin..end);
+        begin = skip_space(text, end);
     }
+    if ranges.is_empty() { Err(Error::no_event()) } else { Ok(ranges) }
 }

@@ -8,20 +8,12 @@
 //! assert!(events.iter().eq([br#"{"side":"sell","price":1.5}"#]));
 //! # Ok::<(), disruptor_decode::Error>(())
 //! ```
-//!
-//! | module | purpose |
-//! |---|---|
-//! | `compression` | gzip and zstd |
-//! | `charset` | byte order marks and UTF-16 |
-//! | `decoder` | takes bytes in chunks, and picks one of the next three |
-//! | `lines`, `values`, `table` | an event per line, per JSON value, per row |
-//! | `events` | the result, and the fast path for a whole JSON request |
-//! | `check` | validates JSON without parsing it |
 
 #![forbid(unsafe_code)]
 
 mod charset;
 mod check;
+#[cfg(feature = "compression")]
 mod compression;
 mod decoder;
 mod error;
@@ -31,8 +23,9 @@ mod options;
 mod table;
 mod values;
 
-pub use charset::to_utf8;
+pub use charset::{Utf8Reader, to_string, to_utf8};
 pub use check::is_value;
+#[cfg(feature = "compression")]
 pub use compression::{Decompressed, Decompressor, decompress, decompress_with};
 pub use decoder::{Decoder, decode};
 pub use error::{Error, ErrorKind};

@@ -2,9 +2,14 @@
 
 use bytes::Bytes;
 
-use crate::check::is_value;
+use crate::check::{is_value, skip_space};
 use crate::error::{Error, Location};
 use crate::events::Events;
+use crate::options::Format;
+use crate::values::is_unfinished;
+
+/// Of a longer line, only this much decides whether it is an array of events, which may have any length.
+pub(crate) const HEAD_BYTES: usize = 64 << 10;
 
 pub(crate) const BOM: &[u8] = "\u{FEFF}".as_bytes();
 
@@ -16,8 +21,9 @@ pub(crate) struct Step {
     pub(crate) events: Option<Events>,
     /// The error that follows the events, if any.
     pub(crate) error: Option<Error>,
-    /// Whether the splitter stopped early, to limit the total size of the events.
-    pub(crate) is_full: bool,
+    /// Whether the splitter stopped early: a table to limit the size of its events, and lines at a JSON value
+    /// that isn't one line and one event.
+    pub(crate) has_more: bool,
 }
 
 /// Whether more input can follow.
@@ -36,21 +42,23 @@ pub(crate) enum End {
 
 #[derive(Debug)]
 pub(crate) struct Lines {
+    format: Format,
     is_json: bool,
     /// Whether a lone CR ends a line. In plain text, it does so only if the first line ends with a lone CR.
     /// Otherwise a CR more likely comes from a progress bar being redrawn.
     ends_at_cr: Option<bool>,
     /// The number of lines that have ended.
-    count: u64,
+    pub(crate) count: u64,
     is_after_cr: bool,
     /// Whether the rest of an overlong line still has to be skipped.
     is_discarding: bool,
 }
 
 impl Lines {
-    pub(crate) fn new(is_json: bool, count: u64) -> Self {
+    pub(crate) fn new(format: Format, count: u64) -> Self {
+        let is_json = format != Format::Text;
         let ends_at_cr = (is_json || count > 0).then_some(is_json);
-        Self { is_json, ends_at_cr, count, is_after_cr: false, is_discarding: false }
+        Self { format, is_json, ends_at_cr, count, is_after_cr: false, is_discarding: false }
     }
 
     /// Returns the number of lines so far, if [`new`](Self::new) can restore the splitter's state from that
@@ -74,12 +82,22 @@ impl Lines {
         let mut ranges = Vec::with_capacity(text.len() / 100 + 1);
         // Validating all lines at once is faster than one by one.
         let valid = if self.is_json { str::from_utf8(text).err().map(|it| it.valid_up_to()) } else { None };
-        let (mut at, mut error) = (0, None);
+        let (mut at, mut error, mut has_more) = (0, None, false);
         while at < text.len() && error.is_none() {
             let line_break = breaks.next();
             let (begin, line) = (at, &text[at..line_break.unwrap_or(text.len())]);
             let is_whole =
                 line_break.is_some() || end >= End::Flushed || end == End::Idle && self.is_closed(line);
+            // Skip a byte order mark at the start of any line, because the input may consist of several
+            // concatenated files.
+            let skipped = if line.starts_with(BOM) { BOM.len() } else { 0 };
+            let value = line[skipped..].trim_ascii_end();
+            let is_valid = self.is_json && is_whole && is_value(value);
+            let is_plain = is_valid && value.starts_with(b"{") || self.is_discarding;
+            if !is_plain && self.opens_value(&line[..line.len().min(HEAD_BYTES)], skipped, is_whole) {
+                (at, has_more) = (at + skipped, true);
+                break;
+            }
             if !is_whole && !self.is_discarding && line.len() <= max_bytes {
                 break;
             }
@@ -102,12 +120,8 @@ impl Lines {
                     ranges.push(begin..begin + line.strip_suffix(b"\r").unwrap_or(line).len());
                 }
             } else {
-                // Skip a byte order mark at the start of any line, because the input may consist of several
-                // concatenated files.
-                let skipped = if line.starts_with(BOM) { BOM.len() } else { 0 };
-                let value = line[skipped..].trim_ascii_end();
                 let is_utf8 = || valid.is_none_or(|valid| at <= valid) || str::from_utf8(value).is_ok();
-                if is_value(value) && is_utf8() {
+                if is_valid && is_utf8() {
                     ranges.push(begin + skipped..begin + skipped + value.len());
                 } else if !value.is_empty() {
                     error = Some(Error::not_a_value(value, Location::after_lines(before)));
@@ -115,16 +129,27 @@ impl Lines {
             }
         }
         let events = (!ranges.is_empty()).then(|| Events::new(text.clone(), ranges, self.is_json));
-        Step { consumed: at, events, error, is_full: false }
+        Step { consumed: at, events, error, has_more }
     }
 
+    /// Whether a line with this `head` begins an array of events, or a value that continues in the next line.
+    fn opens_value(&self, head: &[u8], bom_bytes: usize, is_whole: bool) -> bool {
+        let (is_cut, head) = (head.len() == HEAD_BYTES, head[bom_bytes..].trim_ascii());
+        let is_list = head.starts_with(b"[")
+            && match self.format {
+                Format::Json => true,
+                Format::JsonOrNdjson => matches!(head.get(skip_space(head, 1)), Some(b'{' | b']')),
+                _ => false,
+            };
+        let may_span = !is_cut
+            && matches!(head, [b'[' | b'{', ..])
+            && !matches!(self.format, Format::Ndjson | Format::Text);
+        (is_whole || is_cut) && (is_list && is_value(head) || (is_list || may_span) && is_unfinished(head))
+    }
+
+    /// Whether a line is known to be complete even without a line break. A number isn't, because more digits
+    /// may follow.
     fn is_closed(&self, line: &[u8]) -> bool {
-        self.is_json && is_closed(line)
+        self.is_json && matches!(line.trim_ascii_end(), [.., b'}' | b']']) && is_value(line)
     }
-}
-
-/// Whether a line is known to be complete even without a line break. A number isn't, because more digits may
-/// follow.
-pub(crate) fn is_closed(line: &[u8]) -> bool {
-    matches!(line.trim_ascii_end(), [.., b'}' | b']']) && is_value(line)
 }

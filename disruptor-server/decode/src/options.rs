@@ -11,13 +11,11 @@ use serde::{Deserialize, Serialize};
 pub enum Format {
     /// A JSON value on each line.
     Ndjson,
-    /// An array of events, or JSON values on one or several lines each.
+    /// JSON values on one or several lines each. An array is a list of events.
     Json,
-    /// Like `Json`, with one exception. If the first line is a complete array of non-objects, that array is a
-    /// single event.
+    /// Like `Json`, but an array on one line is a single event unless it begins with an object.
     JsonOrNdjson,
-    /// Like `Json`, with one exception. If the first line is a complete array, that array is always a single
-    /// event.
+    /// Like `Json`, but an array on one line is always a single event.
     NdjsonFile,
     /// CSV with a header. Each row becomes an object.
     Csv,

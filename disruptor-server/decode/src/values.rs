@@ -1,4 +1,4 @@
-//! JSON values that span lines, and the elements of arrays.
+//! One JSON value that spans lines, or the elements of one array.
 
 use bytes::Bytes;
 use serde::de::IgnoredAny;
@@ -6,29 +6,32 @@ use serde::de::IgnoredAny;
 use crate::check::{find_end, skip_space};
 use crate::error::{Error, ErrorKind, Location, utf8};
 use crate::events::Events;
-use crate::lines::{BOM, End, Step};
+use crate::lines::{End, Step};
 
 #[derive(Debug)]
 pub(crate) struct Values {
     state: State,
-    /// Whether a top-level array is a list of events, instead of a single event.
-    unrolls_arrays: bool,
     pub(crate) at: Location,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    Outside,
+    Start,
     AfterBracket,
     AfterComma,
     AfterElement,
     /// Skipping after an error, up to the next line that begins with `{`.
     Discarding,
+    Ended,
 }
 
 impl Values {
-    pub(crate) fn new(unrolls_arrays: bool, lines_before: u64) -> Self {
-        Self { state: State::Outside, unrolls_arrays, at: Location::after_lines(lines_before) }
+    pub(crate) fn new(lines_before: u64) -> Self {
+        Self { state: State::Start, at: Location::after_lines(lines_before) }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.state == State::Ended
     }
 
     /// Splits the input up to its first error.
@@ -38,35 +41,34 @@ impl Values {
             start.advance(&text[..offset]);
             start
         };
-        while error.is_none() {
+        while error.is_none() && !self.has_ended() {
             if self.state == State::Discarding {
                 let Some(found) = memchr::memmem::find(&text[consumed..], b"\n{") else {
                     let kept = if text.ends_with(b"\r\n") { 2 } else { 1 };
                     consumed = consumed.max(text.len().saturating_sub(kept));
                     break;
                 };
-                (consumed, self.state) = (consumed + found + 1, State::Outside);
+                (consumed, self.state) = (consumed + found + 1, State::Ended);
+                break;
             }
             let begin = skip_space(text, consumed);
             let Some(first) = text.get(begin) else {
                 // Leave a trailing CR unconsumed until it is known whether an LF follows.
                 consumed = consumed.max(begin - usize::from(text.ends_with(b"\r")));
-                if end == End::Finished && self.state != State::Outside {
+                if end == End::Finished {
                     error = Some(syntax(location(self.at, begin), "the array isn't closed").fatal());
                 }
                 break;
             };
             (consumed, self.state) = match (self.state, first) {
-                (State::Outside, _) if text[begin..].starts_with(BOM) => (begin + BOM.len(), State::Outside),
-                (State::Outside, _) if end < End::Finished && BOM.starts_with(&text[begin..]) => break,
-                (State::Outside, b'[') if self.unrolls_arrays => (begin + 1, State::AfterBracket),
-                (State::AfterBracket | State::AfterElement, b']') => (begin + 1, State::Outside),
+                (State::Start, b'[') => (begin + 1, State::AfterBracket),
+                (State::AfterBracket | State::AfterElement, b']') => (begin + 1, State::Ended),
                 (State::AfterElement, b',') => (begin + 1, State::AfterComma),
                 (State::AfterElement, b'{') if location(self.at, begin).bytes == 0 => {
                     // A `{` at the start of a line means that the input has one value per line, and that the
                     // previous line was truncated.
                     error = Some(syntax(location(self.at, begin), "the array above isn't closed"));
-                    (begin, State::Outside)
+                    (begin, State::Ended)
                 }
                 (State::AfterElement, _) => {
                     error = Some(syntax(location(self.at, begin), "expected `,` or `]`").fatal());
@@ -77,20 +79,27 @@ impl Values {
                     Ok(None) => break,
                     Ok(Some(length)) => {
                         ranges.push(begin..begin + length);
-                        (begin + length, if state == State::Outside { state } else { State::AfterElement })
+                        (
+                            begin + length,
+                            if state == State::Start { State::Ended } else { State::AfterElement },
+                        )
+                    }
+                    Err(invalid) if state == State::Start => {
+                        let text = format!("{}, in the value from line {}", invalid.text, self.at.lines + 1);
+                        error = Some(Error { text, ..invalid });
+                        (begin + 1, State::Discarding)
                     }
                     Err(invalid) => {
-                        // An error inside an array is fatal, because there is no reliable way to find the
-                        // next element.
-                        error = Some(if state == State::Outside { invalid } else { invalid.fatal() });
-                        (begin + 1, State::Discarding)
+                        // There is no reliable way to find an array's next element.
+                        error = Some(invalid.fatal());
+                        break;
                     }
                 },
             };
         }
         self.at.advance(&text[..consumed]);
         let events = (!ranges.is_empty()).then(|| Events::json(text.slice(..consumed), ranges));
-        Step { consumed, events, error, is_full: false }
+        Step { consumed, events, error, has_more: false }
     }
 }
 
@@ -108,13 +117,7 @@ fn value_length(
         }
         Some(_) => None,
         None if end < End::Finished && is_unfinished(text) => None,
-        None => {
-            let mut values = serde_json::Deserializer::from_slice(text).into_iter::<IgnoredAny>();
-            return Err(match values.next() {
-                Some(Err(error)) => Error::not_json(&error, at()),
-                _ => Error::not_a_value(&text[..values.byte_offset()], at()),
-            });
-        }
+        None => return Err(Error::in_first_value(text, at())),
     };
     if length.unwrap_or(text.len()) > max_bytes {
         return Err(

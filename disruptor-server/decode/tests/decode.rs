@@ -82,6 +82,16 @@ fn lines_arrays_and_values_are_the_same_events() {
 }
 
 #[test]
+fn a_line_means_the_same_wherever_it_stands() {
+    let parts = [("1", "1"), ("[2]", "[2]"), ("[{}]", "{}"), ("{\n\"a\":3}", "{ \"a\":3}"), ("[\n4]", "4")];
+    for (first, second) in parts.iter().flat_map(|first| parts.iter().map(move |second| (first, second))) {
+        check(Format::JsonOrNdjson, &format!("{}\n{}\n", first.0, second.0), &[first.1, second.1]);
+    }
+    let cut = "!line 3, column 1: this isn't JSON: key must be a string, in the value from line 2";
+    check(Format::JsonOrNdjson, "1\n{\"a\":1,\n{}\n2\n", &["1", cut, "{}", "2"]);
+}
+
+#[test]
 fn a_quote_within_a_column_name_hides_no_separator() {
     check(Format::Csv, "3.5\" disks;price\n2;1,5\n", &[r#"{"3.5\" disks":2,"price":1.5}"#]);
 }
@@ -127,7 +137,7 @@ fn other_encodings_are_refused_with_their_name() {
         (b"PK\x03\x04\x14", "xlsx"),
         (b"{}\n\"\xE4\"", "line 2, byte 2: this isn't UTF-8"),
     ] {
-        let whole = Events::find(bytes.into(), true).expect_err(cause);
+        let whole = Events::find(bytes.into(), true, usize::MAX).expect_err(cause);
         let lines = decode(bytes.into(), Options::new(Format::Ndjson)).expect_err(cause);
         assert!(whole.to_string().contains(cause) && lines.to_string().contains(cause), "{whole}, {lines}");
     }
@@ -135,13 +145,14 @@ fn other_encodings_are_refused_with_their_name() {
 
 #[test]
 fn whole_request_is_a_value_an_array_or_several_values() {
-    let find = |text: &'static str| Events::find(text.into(), true);
+    let find = |text: &'static str| Events::find(text.into(), true, usize::MAX);
     for text in ["[{\"a\":1}, 2]\n", "{\"a\":1}\r\n\r\n2\r\n", "\u{FEFF}{\"a\":1}\r2", "{\"a\":1}2"] {
         assert!(find(text).expect(text).iter().eq([&b"{\"a\":1}"[..], b"2"]), "{text}");
     }
     assert!(find("{}{}").expect("two").hint.expect("a hint").contains("--data-binary"));
     assert_eq!(find("{}\n{}").expect("two").hint, None);
     assert!(find("{\n\"a\": 1\r\n}").expect("one").iter().eq([b"{ \"a\": 1  }"]));
+    assert!(find("2026-01-02").is_err() && find(" [ ] ").expect("an array").is_empty());
     assert!(find("// Monday\n{}\n").expect_err("no JSON").text.starts_with("line 1, column 1"));
     assert!(find("{\"a\":1}\n{\"a\":}").expect_err("invalid").text.starts_with("line 2, column 6"));
 }
@@ -170,7 +181,7 @@ fn decoder_resumes_at_a_checkpoint() {
     let mut decoder = Decoder::new(Options::new(Format::JsonOrNdjson));
     decoder.push("\u{FEFF}1\r\n2\r\n[3".into());
     assert_eq!((drain(&mut decoder).len(), decoder.checkpoint()), (2, Some((2, 2))));
-    let mut decoder = Decoder::resume(Options::new(Format::Json), 2);
+    let mut decoder = Decoder::resume(Options::new(Format::JsonOrNdjson), 2);
     decoder.push("[3]\nx\n".into());
     let found = drain(&mut decoder);
     assert!(found[0] == "[3]" && found[1].starts_with("!line 4,"), "{found:?}");
@@ -184,7 +195,7 @@ fn rows_are_the_same_objects_however_the_table_is_saved() {
         "\r\nside;price\r\nsell;1,5\r\n\"a, \"\"b\"\"\";\r\n;\r\n",
         "sep=|\r\nside|price\nsell|1.5\n\"a, \"\"b\"\"\"|",
         "side\tprice\rsell\t1.5\ra, \"b\"\t\r",
-        "side, price,\nsell , 1.5,\n \"a, \"\"b\"\"\" , ,\n",
+        "side, \"price\",\nsell , 1.5,\n\"a, \"\"b\"\"\" , ,\n",
         "\"side\",\"price\"\n\"sell\",\"1.5\"\n\"a, \"\"b\"\"\",\"\"\n",
         "side,price\nsell,1.5\n\u{FEFF}side,price\n\"a, \"\"b\"\"\",\n",
     ] {
@@ -276,7 +287,7 @@ fn options_say_what_is_meant() {
 #[test]
 fn malformed_rows_are_refused_and_swallow_no_others() {
     let (first, last) = (r#"{"a":"x","b":1}"#, r#"{"a":"z","b":3}"#);
-    for row in ["\"y,2", "\"y\"y,2"] {
+    for row in ["\"y,2", "\"y\"y,2", " \"y,y\",2"] {
         for end in ["z,3", "\"z\",3\n"] {
             let text = format!("a,b\r\nx,1\r\n{row}\r\n{end}");
             check(Format::Csv, &text, &[first, "!line 3: a quote isn't closed", last]);

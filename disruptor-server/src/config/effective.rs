@@ -42,10 +42,10 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
     let mut document = Document::open(path)?;
     // The file may use the key names of BadBatch, another server. Rename them, so that they match `config`.
     translate_badbatch(&mut document)?;
-    let written: Value = document.get()?;
+    let written = document.value();
     let server = shown_server(&config);
-    let defaults = shown_defaults(&written);
-    let mut list = SettingList { document: &document, written: &written, settings: Vec::new() };
+    let defaults = shown_defaults(written);
+    let mut list = SettingList { document: &document, settings: Vec::new() };
     list.add_all("server", "/server", &server, Listed::WithDefaults);
     list.add_all("allow", "/allow", &written["allow"], Listed::OnlyWritten);
     list.add_all("defaults", "/defaults", &defaults, Listed::WithDefaults);
@@ -59,8 +59,6 @@ pub fn config_settings(path: impl AsRef<Path>) -> Result<Vec<ConfigSetting>, Err
 /// Collects the settings of a configuration file.
 struct SettingList<'a> {
     document: &'a Document,
-    /// The content of the whole file.
-    written: &'a Value,
     settings: Vec<ConfigSetting>,
 }
 
@@ -83,7 +81,7 @@ impl SettingList<'_> {
 
     /// Adds a setting if the file sets it, or if it has a default and defaults are listed.
     fn add_one(&mut self, name: &str, pointer: &str, value: &Value, listed: Listed) {
-        let is_written = self.written.pointer(pointer).is_some();
+        let is_written = self.document.value().pointer(pointer).is_some();
         let has_listed_default = listed == Listed::WithDefaults && !value.is_null();
         if is_written || has_listed_default {
             let place = if is_written { place_of(self.document, pointer) } else { None };

@@ -1,8 +1,7 @@
 //! Changing the definition of a pipeline that exists.
 
-use axum::body::Bytes;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use disruptor_api::{Code, Definition, PipelineDetails, Problem, build};
 use serde::Deserialize;
@@ -79,9 +78,10 @@ pub(super) async fn change(
     Path(pipeline): Path<String>,
     Query(query): Query<ChangeQuery>,
     access: Access,
+    headers: HeaderMap,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let job = move || change_definition(&app, &pipeline, &query, &access, &body);
+    let job = move || change_definition(&app, &pipeline, &query, &access, (&headers, &body));
     let details = blocking(job).await??;
     Ok(json(StatusCode::OK, &details))
 }
@@ -93,7 +93,7 @@ fn change_definition(
     pipeline: &str,
     query: &ChangeQuery,
     access: &Access,
-    body: &Bytes,
+    body: (&HeaderMap, &[u8]),
 ) -> Result<PipelineDetails, ApiError> {
     if let Some(cluster) = &app.cluster {
         // Apply any change to this pipeline that this server has missed, so that the request isn't checked

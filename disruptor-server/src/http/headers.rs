@@ -1,4 +1,4 @@
-//! The headers that the `http` crate has no names for.
+//! The headers that the `http` crate has no names for, and media types.
 
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
@@ -102,4 +102,10 @@ pub(super) fn is_structured(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/cloudevents";
     let start = headers.get(CONTENT_TYPE).and_then(|media| media.as_bytes().get(..PREFIX.len()));
     start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+}
+
+/// Returns the `Content-Type` without its parameters, or an empty string.
+pub(super) fn media_type(headers: &HeaderMap) -> &str {
+    let value = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    value.split(';').next().unwrap_or_default().trim()
 }

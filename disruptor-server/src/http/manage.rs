@@ -4,16 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::header::{CONTENT_TYPE, LOCATION};
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::{
     Code, Defaults, Definition, PipelineDetails, PipelineStatus, Problem, Topology, Validity, build,
 };
 use disruptor_engine::Sequence;
-use disruptor_engine::config::Document;
+use disruptor_engine::config::{Document, Format};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -21,6 +20,7 @@ use super::Shared;
 use super::access::Access;
 use super::blocking::{blocking, wait_for_replicated_notes};
 use super::extract::{Path, Payload, Query};
+use super::headers::media_type;
 use super::lookup::{find, find_as_leader};
 use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_service};
 use super::problem::{ApiError, OtherResponses, json};
@@ -89,12 +89,10 @@ pub(super) fn revision(app: &App, hosted: &Hosted) -> String {
 pub(super) fn read_definition(
     app: &App,
     access: &Access,
-    body: &Bytes,
+    (headers, body): (&HeaderMap, &[u8]),
     original: Option<&Definition>,
 ) -> Result<Definition, Vec<Problem>> {
-    // Without a file name, the parser detects the format from the content.
-    let no_file_name = "";
-    let document = Document::parse(no_file_name, body)?;
+    let document = Document::parse_as(Format::of_name(media_type(headers)), "", body)?;
     let mut definition = document.get()?;
     if let Some(original) = original {
         // A secret that is written as `***` takes its value from `original`.
@@ -129,8 +127,8 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
 
 /// Create a pipeline
 ///
-/// A name is enough: `{"name": "orders"}` makes a durable stream. The definition can also be TOML or YAML. If
-/// the pipeline exists with the same definition, this changes nothing.
+/// A name is enough: `{"name": "orders"}` makes a durable stream. The definition can also be YAML, or TOML with
+/// the content type `application/toml`. If the pipeline exists with the same definition, this changes nothing.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor",
@@ -162,9 +160,10 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
 pub(super) async fn create(
     State(app): State<Shared>,
     access: Access,
+    headers: HeaderMap,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
-    let definition = read_definition(&app, &access, &body, None).map_err(ApiError::definition)?;
+    let definition = read_definition(&app, &access, (&headers, &body), None).map_err(ApiError::definition)?;
     // Limit the concurrent creations, so that a burst of them doesn't occupy all blocking threads.
     let _permit = app.pipelines.creations.acquire().await.expect("the semaphore is never closed");
     let pipelines = Arc::clone(&app.pipelines);
@@ -414,6 +413,7 @@ pub(super) async fn topology(
 pub(super) async fn validate(
     State(app): State<Shared>,
     access: Access,
+    headers: HeaderMap,
     Payload(body): Payload,
 ) -> Result<Response, ApiError> {
     if body.is_empty() {
@@ -421,6 +421,6 @@ pub(super) async fn validate(
             ApiError::bad_request("the request has no definition").help("send one: {\"name\": \"orders\"}")
         );
     }
-    let problems = read_definition(&app, &access, &body, None).err().unwrap_or_default();
+    let problems = read_definition(&app, &access, (&headers, &body), None).err().unwrap_or_default();
     Ok(json(StatusCode::OK, &build!(Validity { valid: problems.is_empty(), problems })))
 }

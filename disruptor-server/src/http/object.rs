@@ -7,14 +7,13 @@ use super::problem::ApiError;
 
 /// Parses a JSON object. An empty body or `null` counts as `{}`. An error suggests sending `example`.
 pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, ApiError> {
-    // Skip a byte order mark, which `serde_json` would reject.
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    let body = disruptor_decode::to_string(body)?;
     // Reject an array here, because serde would accept it as the list of a struct's fields.
-    if body.trim_ascii_start().starts_with(b"[") {
+    if body.trim_start().starts_with('[') {
         return Err(ApiError::bad_request("the body is an array").help(format!("send {example}")));
     }
-    let object: &[u8] = if matches!(body.trim_ascii(), b"" | b"null") { b"{}" } else { body };
-    serde_json::from_slice(object).map_err(|error| {
+    let object = if matches!(body.trim(), "" | "null") { "{}" } else { &body };
+    serde_json::from_str(object).map_err(|error| {
         // `is_data` means that the JSON's content doesn't fit `T`, as opposed to a syntax error.
         let code = if error.is_data() { Code::BadRequest } else { Code::NotJson };
         ApiError::bad_request(format!("the body is invalid: {error}"))

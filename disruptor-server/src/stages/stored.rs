@@ -5,7 +5,7 @@
 //! backups and replicas compare definitions by it.
 
 use disruptor_api::{Definition, Problem, StageDefinition};
-use disruptor_engine::config::Document;
+use disruptor_engine::config::{Document, Format};
 use serde_json::Value;
 
 use super::pointer;
@@ -57,14 +57,17 @@ pub(crate) fn to_stored(definition: &Definition) -> serde_json::Result<String> {
 
 /// Reads a stored text. `file` appears in errors, and may be empty.
 pub(crate) fn from_stored(file: &str, text: &[u8]) -> Result<Definition, Vec<Problem>> {
-    let mut document = Document::parse(file, text)?;
-    for (table, name, stored) in places(&document.get()?) {
-        document.rename(&format!("{table}/{stored}"), &format!("{table}/{name}"));
+    let mut document = Document::parse_as(Format::Json, file, text)?;
+    for (table, name, stored) in places(document.value()) {
+        let stored = format!("{table}/{stored}");
+        if let Some(value) = document.take(&stored) {
+            document.put(&format!("{table}/{name}"), value, &stored);
+        }
     }
-    let (json, mut definition): (Value, Definition) = (document.get()?, document.get()?);
+    let mut definition: Definition = document.get()?;
     for (name, stage) in &mut definition.stages {
         if let StageDefinition::Nats(nats) = stage {
-            nats.jetstream = json["stages"][name]["nats"]["jetstream"] == true;
+            nats.jetstream = document.value()["stages"][name]["nats"]["jetstream"] == true;
         }
     }
     Ok(definition)

@@ -5,7 +5,6 @@ use std::net::{SocketAddr, TcpStream};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 use serde_json::{Value, json};
 use testkit::until;
 
@@ -21,7 +20,7 @@ fn gzip(text: &[u8]) -> Vec<u8> {
 }
 
 fn zstd(text: &[u8]) -> Vec<u8> {
-    compress_to_vec(text, CompressionLevel::Fastest)
+    zstd::encode_all(text, 1).expect("compressed")
 }
 
 fn post(server: SocketAddr, headers: &[&str], body: &[u8]) -> Response {

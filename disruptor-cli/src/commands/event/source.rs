@@ -80,10 +80,10 @@ impl Source {
         file: Option<&Path>,
         decoding: &Decoding,
     ) -> Result<Self, CommandError> {
-        let decoder = Decoder::new(decoding.options(file).map_err(CommandError::usage)?);
+        let options = decoding.options(file).map_err(CommandError::usage)?;
         let (sender, batches) = sync_channel(32);
         thread::spawn(move || {
-            decode(input, decoder, &sender).or_else(|error| sender.send(Err(error))).is_ok()
+            decode(input, options, &sender).or_else(|error| sender.send(Err(error))).is_ok()
         });
         Ok(Self { batches, ready: None })
     }
@@ -134,14 +134,15 @@ impl Source {
     }
 }
 
-/// Sends line-based events as they arrive. CSV and JSON arrays are buffered until the end of the input, so
-/// that nothing is published if they contain an error.
+/// Sends line-based events as they arrive. CSV, a JSON file and an array are buffered until their end, so
+/// that nothing of them is published if they contain an error.
 fn decode(
     input: impl Read + Send,
-    mut decoder: Decoder,
+    options: Options,
     sender: &SyncSender<Result<Events, CommandError>>,
 ) -> Result<(), CommandError> {
     let mut input = disruptor_decode::decompress(input).map_err(unreadable)?.reader;
+    let (format, mut decoder) = (options.format, Decoder::new(options));
     let (mut chunk, mut held, mut has_events) = (vec![0; CHUNK_BYTES], VecDeque::new(), false);
     loop {
         let length = match input.read(&mut chunk) {
@@ -154,24 +155,21 @@ fn decode(
             decoder.push(chunk[..length].to_vec().into());
         }
         let error = decoder.by_ref().find_map(|found| found.map(|events| held.push_back(events)).err());
-        has_events |= !held.is_empty();
-        let is_released = decoder.format() == Some(Format::Ndjson) || length == 0 && error.is_none();
+        // An empty array is no mistake.
+        has_events |= !held.is_empty() || format != Format::Csv && chunk[..length].contains(&b'[');
+        let is_released = format != Format::Json && decoder.is_at_lines() || length == 0 && error.is_none();
         if is_released && held.drain(..).any(|events| sender.send(Ok(events)).is_err()) {
             return Ok(());
         }
-        match (error, decoder.format()) {
-            (Some(error), _) => return Err(invalid(error)),
-            (None, _) if length > 0 => {}
-            (None, Some(Format::Csv)) if !has_events => {
-                return Err(CommandError::usage("the table has no rows"));
+        return match error {
+            Some(error) => Err(invalid(error)),
+            None if length > 0 => continue,
+            None if has_events => Ok(()),
+            None if format == Format::Csv => Err(CommandError::usage("the table has no rows")),
+            None => {
+                Err(CommandError::usage("the input is empty").help("write a line of JSON for each event"))
             }
-            (None, format) if !has_events && format != Some(Format::Json) => {
-                return Err(
-                    CommandError::usage("the input is empty").help("write a line of JSON for each event")
-                );
-            }
-            (None, _) => return Ok(()),
-        }
+        };
     }
 }
 

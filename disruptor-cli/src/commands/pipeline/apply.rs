@@ -65,9 +65,8 @@ struct Difference {
 
 /// Returns the definitions of a file, each with its JSON pointer.
 fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>), CommandError> {
-    let (mut document, _) = read_document(file)?;
-    let keys: BTreeMap<String, IgnoredAny> = document.get()?;
-    let wanted = if keys.contains_key("pipelines") {
+    let mut document = read_document(file)?;
+    let wanted = if document.value().get("pipelines").is_some() {
         for warning in disruptor_server::translate_badbatch(&mut document)? {
             anstream::eprintln!("warning: {warning}");
         }

@@ -54,9 +54,8 @@ struct Settings {
 impl Create {
     pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, CommandError> {
         if let Some(file) = &self.file {
-            let (document, text) = read_document(file)?;
-            // Send the file's text unchanged, so that the server's errors have the right line and column.
-            let created = client.create_from(&text);
+            let document = read_document(file)?;
+            let created = client.create(&document.get()?);
             return created.map_err(|error| CommandError::from(error).in_document(&document, ""));
         }
         let Settings { size, producers, wait_strategy, retention, max_event, consistency } = self.settings;
@@ -85,14 +84,12 @@ impl Create {
 }
 
 /// Reads a definition from a file, or from the standard input for `-`.
-pub(super) fn read_document(file: &Path) -> Result<(Document, Vec<u8>), CommandError> {
-    let (mut text, mut name) = (vec![], String::new());
-    let read = if file.as_os_str() == "-" {
-        std::io::stdin().lock().read_to_end(&mut text).map(drop)
-    } else {
-        name = file.display().to_string();
-        std::fs::read(file).map(|read| text = read)
-    };
-    read.map_err(|error| CommandError::usage(format!("cannot read {}: {error}", file.display())))?;
-    Ok((Document::parse(&name, &text)?, text))
+pub(super) fn read_document(file: &Path) -> Result<Document, CommandError> {
+    if file.as_os_str() != "-" {
+        return Ok(Document::open(file)?);
+    }
+    let mut text = Vec::new();
+    let read = std::io::stdin().read_to_end(&mut text);
+    read.map_err(|error| CommandError::usage(format!("cannot read the standard input: {error}")))?;
+    Ok(Document::parse("", &text)?)
 }

@@ -36,8 +36,8 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    pub(crate) fn new(options: CsvOptions, lines_before: u64) -> Self {
-        let at = Location::after_lines(lines_before);
+    pub(crate) fn new(options: CsvOptions) -> Self {
+        let at = Location::default();
         Self { options, reader: None, columns: None, at, is_after_cr: false, is_discarding: false }
     }
 
@@ -50,7 +50,7 @@ impl Table {
         let (mut json, mut ranges, mut consumed, mut error) = (Vec::new(), Vec::new(), 0, None);
         let max_json_bytes = max_bytes.saturating_mul(BATCH_FACTOR);
         while consumed < text.len() && error.is_none() && json.len() <= max_json_bytes {
-            let (rest, begin) = (&text[consumed..], json.len());
+            let (rest, begin) = (&text.slice(consumed..), json.len());
             let length = match self.take(rest, end, max_bytes, &mut json) {
                 Ok(Some(length)) => length,
                 Ok(None) => break,
@@ -70,16 +70,16 @@ impl Table {
             self.is_after_cr = rest[..length].ends_with(b"\r");
             consumed += length;
         }
-        let is_full = json.len() > max_json_bytes;
+        let has_more = json.len() > max_json_bytes;
         let events = (!ranges.is_empty()).then(|| Events::new(json.into(), ranges, true));
-        Step { consumed, events, error, is_full }
+        Step { consumed, events, error, has_more }
     }
 
     /// Consumes the row or line break at the start of the input. Returns the number of bytes consumed, even
     /// if the row has an error.
     fn take(
         &mut self,
-        text: &[u8],
+        text: &Bytes,
         end: End,
         max_bytes: usize,
         json: &mut Vec<u8>,
@@ -144,7 +144,9 @@ impl Table {
                     _ => locate(Error::invalid("a quote isn't closed at the end of its value")),
                 };
                 return Err((
-                    error.help("close each quote, and double the quotes within a value"),
+                    error.help(
+                        "close each quote, put no space before it, and double the quotes within a value",
+                    ),
                     line.len(),
                 ));
             }

@@ -1,9 +1,15 @@
-//! Splits a row into cells. `csv_core` accepts malformed quoting, so this module validates the quotes.
-//! Otherwise an unclosed quote would swallow the following rows.
+//! Splits a row into cells. `csv` accepts malformed quoting, so this module checks the quotes. Otherwise an
+//! unclosed quote would swallow the following rows.
 
-use csv_core::{ReadFieldResult, Reader, ReaderBuilder};
+use std::io::{Cursor, SeekFrom};
+
+use bytes::Bytes;
+use csv::{ByteRecord, Position, Reader, ReaderBuilder};
 
 use crate::lines::End;
+
+/// The reader starts anew at each row, and first copies this much.
+const BUFFER_BYTES: usize = 256;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cell<'a> {
@@ -26,70 +32,57 @@ pub(super) enum RowError {
 pub(super) struct RowReader {
     /// `None` for a table with one column.
     pub(super) separator: Option<u8>,
-    reader: Reader,
-    unquoted: Vec<u8>,
+    reader: Reader<Cursor<Bytes>>,
+    record: ByteRecord,
 }
 
 impl RowReader {
     pub(super) fn new(separator: Option<u8>) -> Self {
-        let reader = ReaderBuilder::new().delimiter(separator.unwrap_or(b',')).build();
-        Self { separator, reader, unquoted: Vec::new() }
+        let mut builder = ReaderBuilder::new();
+        builder.delimiter(separator.unwrap_or(b',')).flexible(true).buffer_capacity(BUFFER_BYTES);
+        let mut reader = builder.from_reader(Cursor::default());
+        // The table finds its own header.
+        reader.set_byte_headers(ByteRecord::new());
+        Self { separator, reader, record: ByteRecord::new() }
     }
 
     /// Returns the first row and its length without the line break, or `None` if the row may be incomplete.
-    pub(super) fn read(
-        &mut self,
-        text: &[u8],
+    pub(super) fn read<'a>(
+        &'a mut self,
+        whole: &'a Bytes,
         end: End,
         max_bytes: usize,
-    ) -> Result<Option<(Vec<Cell<'_>>, usize)>, RowError> {
-        let separator = self.separator.unwrap_or(b',');
-        let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t') && **byte != separator;
-        let (is_cut, text) = (text.len() > max_bytes, &text[..text.len().min(max_bytes.saturating_add(1))]);
-        if self.unquoted.len() <= text.len() {
-            self.unquoted.resize(text.len() + 1, 0);
-        }
-        let (mut fields, mut at, mut filled) = (Vec::new(), 0, 0);
-        loop {
-            at += text[at..].iter().take_while(is_space).count();
-            let (mut raw, mut written) = (&text[at..at], 0);
-            // Handle an empty last cell here, because `csv_core` would skip a line break at the start of its
-            // input.
-            if !matches!(text.get(at), None | Some(b'\n' | b'\r')) {
-                self.reader.reset();
-                let (result, read, unquoted) =
-                    self.reader.read_field(&text[at..], &mut self.unquoted[filled..]);
-                let has_ended = matches!(result, ReadFieldResult::Field { .. });
-                (raw, written) = (&text[at..at + read - usize::from(has_ended)], unquoted);
+    ) -> Result<Option<(Vec<Cell<'a>>, usize)>, RowError> {
+        let (is_cut, text) =
+            (whole.len() > max_bytes, &whole[..whole.len().min(max_bytes.saturating_add(1))]);
+        *self.reader.get_mut() = Cursor::new(whole.slice_ref(text));
+        let rewound = self.reader.seek_raw(SeekFrom::Start(0), Position::new());
+        rewound.and_then(|()| self.reader.read_byte_record(&mut self.record)).expect("it reads any bytes");
+        let (mut cells, mut next) = (Vec::with_capacity(self.record.len()), 0);
+        let quotes = |text: &[u8]| memchr::memchr_iter(b'"', text).count();
+        for cell in &self.record {
+            let is_quoted = text.get(next) == Some(&b'"');
+            let length = cell.len() + if is_quoted { 2 + quotes(cell) } else { 0 };
+            if next + length >= text.len() && (is_cut || end < End::Flushed) {
+                return if is_cut { Err(RowError::TooLarge) } else { Ok(None) };
             }
-            at += raw.len();
-            if at == text.len() && is_cut {
-                return Err(RowError::TooLarge);
-            }
-            if at == text.len() && end < End::Flushed {
-                return Ok(None);
-            }
-            let (is_quoted, mut range) = (raw.starts_with(b"\""), filled..filled + written);
-            if is_quoted {
-                let quotes = |text: &[u8]| memchr::memchr_iter(b'"', text).count();
-                let spaces = raw.iter().rev().take_while(is_space).count();
-                let is_closed = raw[..raw.len() - spaces].ends_with(b"\"");
-                if !is_closed || quotes(raw) != 2 + 2 * quotes(&self.unquoted[range.clone()]) {
-                    return Err(RowError::Quote);
+            let raw = text.get(next..next + length).ok_or(RowError::Quote)?;
+            next += length + 1;
+            cells.push(match raw.trim_ascii() {
+                // `csv` appends the spaces after a closing quote to the cell.
+                closed @ [b'"', .., b'"'] if is_quoted && quotes(raw) == 2 + 2 * quotes(cell) => {
+                    (&cell[..cell.len() - (raw.len() - closed.len())], true)
                 }
-                range.end -= spaces;
-            }
-            filled = range.end;
-            fields.push((range, is_quoted));
-            if text.get(at) != Some(&separator) {
-                break;
-            }
-            at += 1;
+                [b'"', inside @ .., b'"'] if !is_quoted && quotes(inside) == 0 => (inside, true),
+                [b'"', ..] => return Err(RowError::Quote),
+                _ => (cell, false),
+            });
         }
-        let cells = fields.into_iter().map(|(range, is_quoted)| {
-            let text = str::from_utf8(&self.unquoted[range]).map_err(|_| RowError::Utf8 { length: at })?;
+        let length = next - 1;
+        let cells = cells.into_iter().map(|(cell, is_quoted)| {
+            let text = str::from_utf8(cell).map_err(|_| RowError::Utf8 { length })?;
             Ok(Cell { text: if is_quoted { text } else { text.trim() }, is_quoted })
         });
-        Ok(Some((cells.collect::<Result<_, _>>()?, at)))
+        Ok(Some((cells.collect::<Result<_, _>>()?, length)))
     }
 }

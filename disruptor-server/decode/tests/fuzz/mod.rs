@@ -6,7 +6,6 @@ use std::io::Write;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
 #[test]
 fn mutated_input_gives_json_or_errors_however_it_is_split() {
@@ -24,7 +23,7 @@ fn mutated_input_gives_json_or_errors_however_it_is_split() {
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(texts[0].as_bytes()).expect("written");
     inputs.push(gzip.finish().expect("compressed"));
-    inputs.push(compress_to_vec(texts[3].repeat(3).as_bytes(), CompressionLevel::Fastest));
+    inputs.push(zstd::encode_all(texts[3].repeat(3).as_bytes(), 1).expect("compressed"));
     let with_selectors = |input: &Vec<u8>| [0, 7, 14, 21, 4, 11, 10].map(|it| [&[it][..], input].concat());
     testkit::fuzz(&inputs.iter().flat_map(with_selectors).collect::<Vec<_>>(), 4_000, check::check);
 }

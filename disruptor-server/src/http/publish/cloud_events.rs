@@ -280,7 +280,7 @@ fn only_event(text: Bytes) -> Result<Events, ApiError> {
     let is_untyped = false;
     // Any count but 1 is an error. This limit only bounds the memory for a body with many values.
     let max_events = 2;
-    match Events::find_at_most(text, is_untyped, max_events) {
+    match Events::find(text, is_untyped, max_events) {
         Ok(events) if events.len() == 1 => Ok(events),
         Ok(_) => Err(not_one_value()),
         // This is how the decoder reports more than `max_events` values.

@@ -56,7 +56,7 @@ fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Result<Even
         Layout::Bytes => Ok(Events::one(body.clone())),
         Layout::Json | Layout::Untyped => {
             let is_untyped = matches!(layout, Layout::Untyped);
-            Events::find_at_most(body.clone(), is_untyped, max_events).map_err(Undecoded::under_memory_limit)
+            Events::find(body.clone(), is_untyped, max_events).map_err(Undecoded::under_memory_limit)
         }
         Layout::Lines => decode_lines(body, max_events),
         Layout::Csv(options) => decode_csv(body, options.clone(), max_bytes),

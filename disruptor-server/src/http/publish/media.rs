@@ -1,7 +1,9 @@
 //! Tells from a request's content type how its body holds events.
 
 use axum::http::HeaderMap;
-use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use axum::http::header::CONTENT_LENGTH;
+
+use crate::http::headers::media_type;
 
 /// The format of the events in a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,8 +18,7 @@ pub(super) enum Media {
 
 impl Media {
     pub(super) fn of(headers: &HeaderMap) -> Self {
-        let media = headers.get(CONTENT_TYPE).map_or("", |media| media.to_str().unwrap_or_default());
-        let media = media.split(';').next().unwrap_or_default().trim();
+        let media = media_type(headers);
         // A fast path for the most common type, which avoids allocating the lower-case copy below.
         if media == "application/json" {
             return Self::Json;

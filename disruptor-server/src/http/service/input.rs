@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
 use disruptor_api::Code;
 
+use crate::http::headers::media_type;
 use crate::http::problem::ApiError;
 
 pub(super) const DEFAULT_TIMEOUT_SECONDS: f64 = 20.0;
@@ -43,8 +43,7 @@ pub(super) fn no_input() -> ApiError {
 }
 
 fn is_text(headers: &HeaderMap) -> bool {
-    let media = headers.get(CONTENT_TYPE).and_then(|media| media.to_str().ok()).unwrap_or_default();
-    let media = media.split(';').next().unwrap_or_default().trim();
+    let media = media_type(headers);
     // Treat the content type of HTML forms as text, because `curl -d` sends it by default.
     if matches!(media, "application/json" | "" | "application/x-www-form-urlencoded") {
         return true;
