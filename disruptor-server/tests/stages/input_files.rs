@@ -305,9 +305,9 @@ fn same_lines_under_the_same_name_are_reported() {
         rig.shell("cp a.log new; touch -t 202001010000 new; mv new a.log");
         rig.status(|status| status.skipped == 1);
         rig.shell("cp a.log a-2.log");
-        rig.status(|status| status.skipped == 2);
+        rig.expect(&["1", "1"]);
         rig.append("a.log", "2\n");
-        rig.expect(&["1", "2"]);
+        rig.expect(&["1", "1", "2"]);
     });
 }
 

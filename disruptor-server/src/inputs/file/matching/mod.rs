@@ -186,19 +186,13 @@ impl Matcher<'_> {
     /// Adds an entry that is none of the known files.
     fn add(&mut self, at: usize) -> io::Result<()> {
         let entry = &self.entries[at];
+        // `orders-2.csv` beside `orders.csv` is a new file, unless a truncation soon shows that it is a copy.
+        let may_be_new = entry.matches_path() && !entry.name.starts_with(&entry.original);
+        let is_new = may_be_new && entry.cache.since.elapsed() >= self.rules.patience;
         if matches!(entry.role, Role::Rotated { since } if entry.version.modified < since) {
             self.leave_out(at, None);
-        } else if let Some(other) = self.find_original(at)? {
-            let Some(file) = self.file_of[other] else { return Ok(()) };
-            // A name such as `orders-2.csv` beside `orders.csv` may have been meant as a new file.
-            if entry.matches_path() && !entry.name.starts_with(&entry.original) {
-                self.result.skipped.push(format!(
-                    "{} is named like a rotation of {}, and has only its lines; to publish them again, \
-                     copy it to another name",
-                    entry.path.display(),
-                    entry.original
-                ));
-            }
+        } else if let Some(other) = self.find_original(at)?.filter(|_| !is_new) {
+            let Some(file) = self.file_of[other].filter(|_| !may_be_new) else { return Ok(()) };
             let original = &self.all.files[file];
             self.leave_out(at, Some(original.copy_of.unwrap_or(original.number)));
         } else {
