@@ -63,7 +63,7 @@ fn a_mistake_in_the_input_is_reported_at_its_line_after_the_events_before_it() {
     let output = server.feed(&["event", "publish", "orders", "-"], lines.as_bytes());
     let text = errors(&output);
     assert_eq!(output.status.code(), Some(2), "{text}");
-    assert!(text.contains("line 20001,") && text.contains("20000 events had been published"), "{text}");
+    assert!(text.contains("from line 20001") && text.contains("20000 events had been published"), "{text}");
     assert_eq!(server.data("orders").len(), 20_000);
 }
 

@@ -4,7 +4,7 @@ use jsonc_parser::{CollectOptions, ParseOptions};
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
 
-use super::places::Places;
+use super::places::Place;
 
 /// Deeper nesting could overflow the stack.
 const MAX_YAML_DEPTH: usize = 32;
@@ -34,17 +34,16 @@ impl Format {
         }
     }
 
-    pub(super) fn parse(self, text: &str) -> Result<(Value, Places), SyntaxError> {
-        let mut places = Places::default();
-        let value = match self {
+    pub(super) fn parse(self, text: &str) -> Result<(Value, Place), SyntaxError> {
+        Ok(match self {
             Self::Toml => {
                 let invalid =
                     |it: toml::de::Error| (it.span().unwrap_or_default().start, it.message().into());
                 let table = DeTable::parse(text).map_err(invalid)?;
-                places.add_toml("", 0, &toml::Spanned::new(0..0, DeValue::Table(table.into_inner())));
+                let table = toml::Spanned::new(0..0, DeValue::Table(table.into_inner()));
                 let mut value = toml::from_str(text).map_err(invalid)?;
-                places.restore_literals(text, &mut value);
-                value
+                let place = Place::of_toml(text, 0, &table, &mut value);
+                (value, place)
             }
             Self::Yaml => {
                 let budget = serde_saphyr::budget! { max_depth: MAX_YAML_DEPTH };
@@ -54,8 +53,7 @@ impl Format {
                     // The problem has the location already.
                     (at as usize, error.to_string().split(" at line ").next().unwrap_or_default().into())
                 })?;
-                places.add_yaml(text);
-                value
+                (value, Place::of_yaml(text))
             }
             Self::Json => {
                 let options = ParseOptions {
@@ -65,10 +63,9 @@ impl Format {
                 };
                 let parsed = jsonc_parser::parse_to_ast(text, &CollectOptions::default(), &options)
                     .map_err(|error| (error.range().start, error.kind().to_string()))?;
-                parsed.value.iter().try_for_each(|value| places.add_json("", 0, value))?;
-                parsed.value.into()
+                let place = parsed.value.as_ref().map(|it| Place::of_json(0, it)).transpose()?;
+                (parsed.value.into(), place.unwrap_or_default())
             }
-        };
-        Ok((value, places))
+        })
     }
 }

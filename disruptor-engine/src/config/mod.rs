@@ -16,7 +16,7 @@
 //!
 //! let document = Document::parse("gateway.toml", b"timeout = '10 ms'\nbufer = '64 MiB'\n").unwrap();
 //! let error = document.get::<Gateway>().err().unwrap();
-//! assert_eq!(error.to_string(), "gateway.toml:2:9: there is no key `bufer`\nhelp: write `buffer`");
+//! assert_eq!(error.to_string(), "gateway.toml:2:1: there is no key `bufer`\nhelp: write `buffer`");
 //! ```
 
 mod document;
@@ -25,6 +25,7 @@ mod format;
 mod keep;
 mod places;
 mod problem;
+mod untyped;
 
 pub use disruptor_api::{ByteSize, CoreList, Cores, Problem, TimeSpan};
 pub use document::Document;

@@ -1,7 +1,6 @@
 //! Finds where each value of a document is written.
 
 use std::collections::HashMap;
-use std::fmt::Display;
 use std::ops::Range;
 
 use jsonc_parser::ast;
@@ -12,129 +11,119 @@ use toml::de::DeValue;
 
 use super::format::SyntaxError;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Place {
+    pub(super) key: usize,
     /// A table or a list is shown at its key.
     pub(super) range: Range<usize>,
-    /// The value as it is written, if it may stand for a string without having quotes.
+    /// A YAML value as it is written.
     pub(super) literal: Option<String>,
+    /// By key or index.
+    pub(super) inside: HashMap<String, Place>,
 }
 
-/// By JSON pointer.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Places {
-    all: HashMap<String, Place>,
-    /// TOML's dates, NaN and infinity, which JSON lacks.
-    beyond_json: Vec<String>,
+/// Returns the keys and indexes of a JSON pointer (RFC 6901).
+fn segments(pointer: &str) -> impl Iterator<Item = String> {
+    pointer.split('/').skip(1).map(|segment| segment.replace("~1", "/").replace("~0", "~"))
 }
 
-/// Extends a JSON pointer (RFC 6901).
-pub(super) fn child(pointer: &str, key: impl Display) -> String {
-    format!("{pointer}/{}", key.to_string().replace('~', "~0").replace('/', "~1"))
-}
-
-impl Places {
-    pub(super) fn get(&self, pointer: &str) -> Option<&Place> {
-        self.all.get(pointer)
+impl Place {
+    fn at(key: usize, range: Range<usize>) -> Self {
+        Self { key, range, ..Self::default() }
     }
 
     /// Returns the place of a value, or of the nearest table above it that is written.
-    pub(super) fn closest(&self, pointer: &str) -> Option<&Place> {
-        self.get(pointer).or_else(|| self.closest(pointer.rsplit_once('/')?.0))
+    pub(super) fn closest(&self, pointer: &str) -> &Self {
+        let (Ok(place) | Err(place)) =
+            segments(pointer).try_fold(self, |it, key| it.inside.get(&key).ok_or(it));
+        place
     }
 
     pub(super) fn copy(&mut self, from: &str, to: &str) {
-        self.all.extend(self.closest(from).cloned().map(|place| (to.to_owned(), place)));
+        let copy = self.closest(from).clone();
+        *segments(to).fold(self, |it, key| it.inside.entry(key).or_default()) = copy;
     }
 
-    fn add(&mut self, pointer: &str, range: Range<usize>, literal: Option<String>) {
-        self.all.insert(pointer.to_owned(), Place { range, literal });
-    }
-
-    pub(super) fn add_toml(&mut self, pointer: &str, key: usize, value: &toml::Spanned<DeValue<'_>>) {
-        self.add(pointer, key..key, None);
-        match value.get_ref() {
-            DeValue::Table(table) => {
-                table.iter().for_each(|(key, it)| self.add_toml(&child(pointer, key), key.span().start, it));
-            }
-            DeValue::Array(list) => {
-                (0..).zip(list).for_each(|(at, it)| self.add_toml(&child(pointer, at), it.span().start, it));
-            }
-            other => {
-                self.add(pointer, value.span(), None);
-                if other.is_datetime() || other.as_float().is_some_and(|it| it.as_str().contains('n')) {
-                    self.beyond_json.push(pointer.to_owned());
+    /// Also turns the dates, NaN and infinity of `value`, which JSON lacks, into their text.
+    pub(super) fn of_toml(
+        text: &str,
+        key: usize,
+        written: &toml::Spanned<DeValue<'_>>,
+        value: &mut Value,
+    ) -> Self {
+        let inside =
+            match written.get_ref() {
+                DeValue::Table(table) => HashMap::from_iter(table.iter().map(|(key, it)| {
+                    (key.to_string(), Self::of_toml(text, key.span().start, it, &mut value[key.to_string()]))
+                })),
+                DeValue::Array(list) => HashMap::from_iter((0..).zip(list).map(|(at, it)| {
+                    (at.to_string(), Self::of_toml(text, it.span().start, it, &mut value[at]))
+                })),
+                other => {
+                    if other.is_datetime() || value.is_null() {
+                        *value = text[written.span()].into();
+                    }
+                    return Self::at(key, written.span());
                 }
-            }
-        }
-    }
-
-    /// Turns the values that JSON lacks into strings.
-    pub(super) fn restore_literals(&self, text: &str, root: &mut Value) {
-        for pointer in &self.beyond_json {
-            *root.pointer_mut(pointer).expect("it was parsed") = text[self.all[pointer].range.clone()].into();
-        }
+            };
+        Self { inside, ..Self::at(key, key..key) }
     }
 
     /// Fails at a repeated key, which the parser accepts.
-    pub(super) fn add_json(
-        &mut self,
-        pointer: &str,
-        key: usize,
-        value: &ast::Value<'_>,
-    ) -> Result<(), SyntaxError> {
-        if self.all.contains_key(pointer) {
-            return Err((key, "this key is here twice".to_owned()));
-        }
-        self.add(pointer, key..key, None);
-        match value {
-            ast::Value::Object(table) => {
-                let mut all = table.properties.iter();
-                all.try_for_each(|it| self.add_json(&child(pointer, it.name.as_str()), it.start(), &it.value))
+    pub(super) fn of_json(key: usize, written: &ast::Value<'_>) -> Result<Self, SyntaxError> {
+        let inside: Vec<_> = match written {
+            ast::Value::Object(table) => table
+                .properties
+                .iter()
+                .map(|it| (it.name.as_str().to_owned(), it.start(), &it.value))
+                .collect(),
+            ast::Value::Array(list) => {
+                list.elements.iter().enumerate().map(|(at, it)| (at.to_string(), it.start(), it)).collect()
             }
-            ast::Value::Array(list) => (0..)
-                .zip(&list.elements)
-                .try_for_each(|(at, it)| self.add_json(&child(pointer, at), it.start(), it)),
-            _ => {
-                self.add(pointer, value.start()..value.end(), None);
-                Ok(())
+            _ => return Ok(Self::at(key, written.start()..written.end())),
+        };
+        let mut place = Self::at(key, key..key);
+        for (name, start, value) in inside {
+            if place.inside.insert(name, Self::of_json(start, value)?).is_some() {
+                return Err((start, "this key is here twice".to_owned()));
             }
         }
+        Ok(place)
     }
 
     /// `text` must be valid.
-    pub(super) fn add_yaml(&mut self, text: &str) {
+    pub(super) fn of_yaml(text: &str) -> Self {
         let events = Parser::new_from_str(text).map_while(Result::ok);
         let mut events = events.map(|(event, span)| (event, span.byte_range().unwrap_or_default()));
-        self.add_yaml_value("", None, &mut events);
+        Self::of_next_yaml(None, &mut events).unwrap_or_default()
     }
 
-    /// Returns false at the end of a list.
-    fn add_yaml_value<'a>(
-        &mut self,
-        pointer: &str,
+    /// Returns `None` at the end of a list.
+    fn of_next_yaml<'a>(
         key: Option<usize>,
         events: &mut impl Iterator<Item = (Event<'a>, Range<usize>)>,
-    ) -> bool {
-        while let Some((event, range)) = events.next() {
-            let start = key.unwrap_or(range.start);
-            self.add(pointer, start..start, None);
-            match event {
-                Event::SequenceEnd { .. } => return false,
-                Event::SequenceStart { .. } => {
-                    _ = (0..).all(|at| self.add_yaml_value(&child(pointer, at), None, events))
-                }
-                Event::MappingStart { .. } => {
-                    while let Some((Event::Scalar { value, .. }, key)) = events.next() {
-                        self.add_yaml_value(&child(pointer, value), Some(key.start), events);
-                    }
-                }
-                Event::Scalar { value, .. } => self.add(pointer, range, Some(value.into_owned())),
-                Event::Alias { .. } => {}
-                _ => continue,
+    ) -> Option<Self> {
+        let (event, range) = events.next()?;
+        let start = key.unwrap_or(range.start);
+        let mut place = Self::at(start, start..start);
+        match event {
+            Event::Scalar { value, .. } => {
+                return Some(Self { literal: Some(value.into()), ..Self::at(start, range) });
             }
-            return true;
+            Event::SequenceEnd { .. } => return None,
+            Event::SequenceStart { .. } => {
+                place
+                    .inside
+                    .extend((0..).map_while(|at| Some((at.to_string(), Self::of_next_yaml(None, events)?))));
+            }
+            Event::MappingStart { .. } => {
+                while let Some((Event::Scalar { value, .. }, key)) = events.next() {
+                    place.inside.insert(value.into(), Self::of_next_yaml(Some(key.start), events)?);
+                }
+            }
+            Event::Alias { .. } => {}
+            _ => return Self::of_next_yaml(key, events),
         }
-        false
+        Some(place)
     }
 }

@@ -238,7 +238,9 @@ mod tests {
         // A frame with a window of 64 MiB, and one raw block of one byte.
         let frame = b"\x28\xb5\x2f\xfd\x00\x80\x09\0\0a";
         assert_eq!(read(frame).expect("readable").0, "a");
-        let refuse = |bytes: usize| Err(io::Error::other(format!("{} MiB", bytes >> 20)));
+        let refuse = |bytes: usize| {
+            if bytes < 1 << 20 { Ok(()) } else { Err(io::Error::other(format!("{} MiB", bytes >> 20))) }
+        };
         let mut found = decompress_with(&frame[..], refuse).expect("zstd");
         assert_eq!(found.reader.read(&mut [0]).expect_err("refused").to_string(), "64 MiB");
     }

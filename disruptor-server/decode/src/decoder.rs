@@ -104,10 +104,14 @@ impl Decoder {
         memchr::memchr2(b'\n', b'\r', text).map(|_| at.lines + 1)
     }
 
-    /// Whether the last events are lines, and not part of a table or of an unfinished array.
+    /// Whether the last events may belong to a table or an array that hasn't ended well.
     #[must_use]
-    pub fn is_at_lines(&self) -> bool {
-        matches!(self.layout, Layout::Lines(_))
+    pub fn is_in_batch(&self) -> bool {
+        match &self.layout {
+            Layout::Lines(_) => false,
+            Layout::Values(values) => values.is_in_array(),
+            Layout::Table(_) | Layout::Failed => true,
+        }
     }
 
     /// Returns the CSV schema, as far as it is known.

@@ -94,7 +94,7 @@ impl Lines {
             let value = line[skipped..].trim_ascii_end();
             let is_valid = self.is_json && is_whole && is_value(value);
             let is_plain = is_valid && value.starts_with(b"{") || self.is_discarding;
-            if !is_plain && self.opens_value(&line[..line.len().min(HEAD_BYTES)], skipped, is_whole) {
+            if !is_plain && self.opens_value(line, skipped, is_whole, max_bytes) {
                 (at, has_more) = (at + skipped, true);
                 break;
             }
@@ -132,9 +132,11 @@ impl Lines {
         Step { consumed: at, events, error, has_more }
     }
 
-    /// Whether a line with this `head` begins an array of events, or a value that continues in the next line.
-    fn opens_value(&self, head: &[u8], bom_bytes: usize, is_whole: bool) -> bool {
-        let (is_cut, head) = (head.len() == HEAD_BYTES, head[bom_bytes..].trim_ascii());
+    /// Whether a line begins an array of events, or a value that continues in the next line.
+    fn opens_value(&self, line: &[u8], bom_bytes: usize, is_whole: bool, max_bytes: usize) -> bool {
+        let head = line.get(..HEAD_BYTES.min(max_bytes.saturating_add(1)));
+        let (is_cut, head) =
+            (head.is_some(), head.unwrap_or(line).get(bom_bytes..).unwrap_or_default().trim_ascii());
         let is_list = head.starts_with(b"[")
             && match self.format {
                 Format::Json => true,

@@ -34,6 +34,10 @@ impl Values {
         self.state == State::Ended
     }
 
+    pub(crate) fn is_in_array(&self) -> bool {
+        matches!(self.state, State::AfterBracket | State::AfterComma | State::AfterElement)
+    }
+
     /// Splits the input up to its first error.
     pub(crate) fn split(&mut self, text: &Bytes, end: End, max_bytes: usize) -> Step {
         let (mut ranges, mut consumed, mut error) = (Vec::new(), 0, None);

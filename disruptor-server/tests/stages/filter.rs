@@ -43,3 +43,24 @@ fn the_position_moves_during_a_run_of_dead_letters() {
         assert_eq!(pipeline.report().stages[0].position, 3, "the last event was interrupted");
     });
 }
+
+#[test]
+fn a_string_that_is_compared_with_a_number_makes_a_dead_letter() {
+    for (filter, passed, failed) in [
+        (". > 1000", &["2000"][..], 2),
+        ("try (1000 <= .) catch true", &["2000"], 2),
+        ("IN(3, 4)", &["3"], 1),
+        ("tostring == \"3\"", &["\"3\"", "3"], 0),
+    ] {
+        within("a string is compared with a number", move || {
+            let scratch = tempfile::tempdir().expect("a directory");
+            let text = format!("name: orders\nstages: {{check: {{filter: '{filter}'}}}}");
+            let pipeline = create(scratch.path(), &text, &StageKinds::default());
+            publish(&pipeline, ["\"tbd\"", "\"3\"", "3", "2000"].map(str::to_owned));
+            settle(&pipeline);
+            let read = read_all(pipeline.reader(Some("check"), Start::First).expect("a stage"));
+            assert_eq!(Vec::from_iter(read.into_iter().map(|it| it.1)), passed, "{filter}");
+            assert_eq!(pipeline.report().stages[0].failed, failed, "{filter}");
+        });
+    }
+}

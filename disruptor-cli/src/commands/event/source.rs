@@ -157,7 +157,7 @@ fn decode(
         let error = decoder.by_ref().find_map(|found| found.map(|events| held.push_back(events)).err());
         // An empty array is no mistake.
         has_events |= !held.is_empty() || format != Format::Csv && chunk[..length].contains(&b'[');
-        let is_released = format != Format::Json && decoder.is_at_lines() || length == 0 && error.is_none();
+        let is_released = format != Format::Json && !decoder.is_in_batch() || length == 0 && error.is_none();
         if is_released && held.drain(..).any(|events| sender.send(Ok(events)).is_err()) {
             return Ok(());
         }

@@ -28,7 +28,7 @@ use crate::output::{Format, confirm, show};
   disruptor pipeline apply disruptor.toml
   disruptor pipeline apply - < orders.yaml")]
 pub(crate) struct Apply {
-    /// The file, in TOML, YAML or JSON; `-` is the standard input
+    /// The file, in TOML, YAML or JSON; `-` reads YAML or JSON from the standard input
     file: PathBuf,
     /// Also delete pipelines that aren't in the file, with their events
     #[arg(long)]
@@ -44,7 +44,7 @@ pub(crate) struct Apply {
 
 The exit code is 0 if nothing differs, and 1 otherwise.")]
 pub(crate) struct Diff {
-    /// The file, in TOML, YAML or JSON; `-` is the standard input
+    /// The file, in TOML, YAML or JSON; `-` reads YAML or JSON from the standard input
     file: PathBuf,
 }
 
