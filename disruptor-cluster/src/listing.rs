@@ -85,7 +85,9 @@ impl Slot {
 }
 
 /// The list of a cluster's pipelines.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+// Omits the definitions, which can contain secrets.
+#[debug("List {{ names: {:?}, .. }}", slots.keys())]
 #[non_exhaustive]
 pub struct List {
     /// The names that are or were declared.
@@ -98,11 +100,4 @@ pub struct List {
     pub is_authoritative: bool,
     /// How many recoveries the list has had.
     pub(crate) generation: u64,
-}
-
-/// Omits the definitions, which can contain secrets.
-impl std::fmt::Debug for List {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("List").field("names", &self.slots.keys()).finish_non_exhaustive()
-    }
 }

@@ -5,86 +5,31 @@
 //! it raises to refute a report that it has failed.
 
 use bytes::{Buf, BufMut};
-use foca::{Header, Member, Message, State};
+use foca::{Header, Member};
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::identity::Identity;
-use super::packet::{put_identity, take_identity};
+use super::packet::{encode, put_identity, take, take_identity};
 use super::traffic::Refused;
 
-/// Encodes the SWIM library's messages. We define the layout, so that upgrading the library doesn't change
-/// it.
+/// Encodes the SWIM library's messages as postcard. A release of the library that changes its types needs a
+/// new wire version, so a test fixes the bytes.
 pub(super) struct Codec;
 
-pub(super) fn put_member(packet: &mut Vec<u8>, member: &Member<Identity>) {
-    put_identity(packet, member.id());
-    packet.extend(member.incarnation().to_be_bytes());
-    packet.push(match member.state() {
-        State::Alive => 1,
-        State::Suspect => 2,
-        State::Down => 3,
-    });
-}
-
-pub(super) fn take_member(packet: &mut &[u8]) -> Result<Member<Identity>, Refused> {
-    let node = take_identity(packet)?;
-    let incarnation = packet.try_get_u16()?;
-    let state = match packet.try_get_u8()? {
-        1 => State::Alive,
-        2 => State::Suspect,
-        3 => State::Down,
-        _ => return Err(Refused::Malformed),
-    };
-    Ok(Member::new(node, incarnation, state))
-}
-
-/// Appends the header of a gossip packet.
-fn put_header(packet: &mut Vec<u8>, header: &Header<Identity>) {
-    put_identity(packet, &header.src);
-    packet.extend(header.src_incarnation.to_be_bytes());
-    put_identity(packet, &header.dst);
-    // A node can ping another node through a helper. `third_node` is the one of those three that neither
-    // sends nor receives this message.
-    let (kind, probe_number, third_node) = match &header.message {
-        Message::Ping(probe) => (1, Some(probe), None),
-        Message::Ack(probe) => (2, Some(probe), None),
-        Message::PingReq { target, probe_number } => (3, Some(probe_number), Some(target)),
-        Message::IndirectPing { origin, probe_number } => (4, Some(probe_number), Some(origin)),
-        Message::IndirectAck { target, probe_number } => (5, Some(probe_number), Some(target)),
-        Message::ForwardedAck { origin, probe_number } => (6, Some(probe_number), Some(origin)),
-        Message::Announce => (7, None, None),
-        Message::Feed => (8, None, None),
-        Message::Gossip => (9, None, None),
-        Message::Broadcast => (10, None, None),
-        Message::TurnUndead => (11, None, None),
-    };
-    packet.push(kind);
-    if let Some(probe_number) = probe_number {
-        packet.push(*probe_number);
-    }
-    if let Some(node) = third_node {
-        put_identity(packet, node);
+/// An identity has the same record as in a greeting, so that whatever gossip accepts fits into a welcome.
+impl Serialize for Identity {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut record = Vec::new();
+        put_identity(&mut record, self);
+        serializer.serialize_bytes(&record)
     }
 }
 
-fn take_header(packet: &mut &[u8]) -> Result<Header<Identity>, Refused> {
-    let src = take_identity(packet)?;
-    let src_incarnation = packet.try_get_u16()?;
-    let dst = take_identity(packet)?;
-    let message = match packet.try_get_u8()? {
-        1 => Message::Ping(packet.try_get_u8()?),
-        2 => Message::Ack(packet.try_get_u8()?),
-        3 => Message::PingReq { probe_number: packet.try_get_u8()?, target: take_identity(packet)? },
-        4 => Message::IndirectPing { probe_number: packet.try_get_u8()?, origin: take_identity(packet)? },
-        5 => Message::IndirectAck { probe_number: packet.try_get_u8()?, target: take_identity(packet)? },
-        6 => Message::ForwardedAck { probe_number: packet.try_get_u8()?, origin: take_identity(packet)? },
-        7 => Message::Announce,
-        8 => Message::Feed,
-        9 => Message::Gossip,
-        10 => Message::Broadcast,
-        11 => Message::TurnUndead,
-        _ => return Err(Refused::Malformed),
-    };
-    Ok(Header { src, src_incarnation, dst, message })
+impl<'de> Deserialize<'de> for Identity {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        take_identity(&mut <&[u8]>::deserialize(deserializer)?).map_err(D::Error::custom)
+    }
 }
 
 /// Writes a record if it fits, and otherwise writes nothing and fails.
@@ -96,14 +41,12 @@ fn put_if_fits(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Decodes one record from the front of `packet` with `read`. The gossip library `foca` always passes a
-/// packet as one contiguous buffer, so `chunk` returns all of it.
-fn take_with<T>(mut packet: impl Buf, read: fn(&mut &[u8]) -> Result<T, Refused>) -> Result<T, Refused> {
+/// Decodes one record from the front of `packet`. The gossip library `foca` always passes a packet as one
+/// contiguous buffer, so `chunk` returns all of it.
+fn take_from<T: DeserializeOwned>(mut packet: impl Buf) -> Result<T, Refused> {
     let mut rest = packet.chunk();
-    let record = read(&mut rest)?;
-    // `read` has advanced only the slice `rest`. Advance the packet by the same number of bytes.
-    let bytes_read = packet.remaining() - rest.len();
-    packet.advance(bytes_read);
+    let record = take(&mut rest)?;
+    packet.advance(packet.remaining() - rest.len());
     Ok(record)
 }
 
@@ -111,39 +54,40 @@ impl foca::Codec<Identity> for Codec {
     type Error = Refused;
 
     fn encode_header(&mut self, header: &Header<Identity>, packet: impl BufMut) -> Result<(), Refused> {
-        let mut record = Vec::with_capacity(128);
-        put_header(&mut record, header);
-        put_if_fits(packet, &record)
+        put_if_fits(packet, &encode(header))
     }
 
     fn decode_header(&mut self, packet: impl Buf) -> Result<Header<Identity>, Refused> {
-        take_with(packet, take_header)
+        take_from(packet)
     }
 
     fn encode_member(&mut self, member: &Member<Identity>, packet: impl BufMut) -> Result<(), Refused> {
-        let mut record = Vec::with_capacity(64);
-        put_member(&mut record, member);
-        put_if_fits(packet, &record)
+        put_if_fits(packet, &encode(member))
     }
 
     fn decode_member(&mut self, packet: impl Buf) -> Result<Member<Identity>, Refused> {
-        take_with(packet, take_member)
+        take_from(packet)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use foca::Codec as _;
+    use foca::{Codec as _, Message, State};
 
     use super::*;
+    use crate::membership::packet::OVERHEAD_BYTES;
 
     fn node(name: &str) -> Identity {
         Identity::new(name, "127.0.0.1:1".parse().unwrap(), 7, 8, false)
     }
 
-    #[test]
-    fn every_message_comes_back_whole() {
-        let messages = [
+    /// The bytes of `node(name)`, for a name of one letter.
+    fn node_bytes(name: u8) -> Vec<u8> {
+        vec![26, 25, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 8, 127, 0, 0, 1, 0, 1, 1, name]
+    }
+
+    fn messages() -> [Message<Identity>; 11] {
+        [
             Message::Ping(1),
             Message::Ack(2),
             Message::PingReq { target: node("c"), probe_number: 3 },
@@ -155,8 +99,42 @@ mod tests {
             Message::Gossip,
             Message::Broadcast,
             Message::TurnUndead,
-        ];
-        for message in messages {
+        ]
+    }
+
+    #[test]
+    fn headers_and_members_have_the_bytes_of_this_wire_version() {
+        let third = |kind, probe| [vec![kind], node_bytes(b'c'), vec![probe]].concat();
+        let mut expected = vec![vec![0, 1], vec![1, 2], third(2, 3), third(3, 4), third(4, 5), third(5, 6)];
+        expected.extend((6..=10).map(|kind| vec![kind]));
+        for (message, bytes) in messages().into_iter().zip(expected) {
+            let header = Header { src: node("a"), src_incarnation: 300, dst: node("b"), message };
+            assert_eq!(encode(&header), [node_bytes(b'a'), vec![172, 2], node_bytes(b'b'), bytes].concat());
+        }
+        for (state, byte) in [(State::Alive, 0), (State::Suspect, 1), (State::Down, 2)] {
+            let member = Member::new(node("a"), 9, state);
+            assert_eq!(encode(&member), [node_bytes(b'a'), vec![9, byte]].concat());
+        }
+    }
+
+    #[test]
+    fn a_member_with_an_unknown_state_or_a_name_that_is_no_text_is_refused() {
+        for bytes in [[node_bytes(b'a'), vec![9, 3]], [node_bytes(0xff), vec![9, 0]]] {
+            assert_eq!(Codec.decode_member(&bytes.concat()[..]), Err(Refused::Malformed));
+        }
+    }
+
+    #[test]
+    fn the_longest_header_fits_into_the_smallest_packet() {
+        let node = Identity::new(&"n".repeat(100), "[::1]:65535".parse().unwrap(), u64::MAX, u64::MAX, true);
+        let message = Message::PingReq { target: node.clone(), probe_number: u8::MAX };
+        let header = Header { src: node.clone(), src_incarnation: u16::MAX, dst: node, message };
+        assert!(OVERHEAD_BYTES + encode(&header).len() <= 548);
+    }
+
+    #[test]
+    fn every_message_comes_back_whole() {
+        for message in messages() {
             let header = Header { src: node("a"), src_incarnation: 9, dst: node("b"), message };
             let mut packet = Vec::new();
             Codec.encode_header(&header, &mut packet).unwrap();

@@ -3,7 +3,6 @@
 //! A `Node` is the state of the gossip protocol. A *seed* is an address at which the node looks for its
 //! cluster. A `Seal` encrypts and decrypts packets with the secrets.
 
-use std::fmt;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -22,6 +21,8 @@ use super::{Error, Members, Pipeline, Secret, Settings, Traffic};
 ///
 /// Dropping the handle stops the thread without notifying the other nodes, so they eventually declare this
 /// node dead. Call [`leave`](Self::leave) first to notify them.
+#[derive(derive_more::Debug)]
+#[debug("Membership {{ address: {address:?}, .. }}")]
 pub struct Membership {
     shared: Arc<Shared>,
     address: SocketAddr,
@@ -230,11 +231,5 @@ impl Drop for Membership {
             // The thread runs no user code, so a panic is a bug in this crate, and has already been printed.
             let _ = thread.join();
         }
-    }
-}
-
-impl fmt::Debug for Membership {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Membership").field("address", &self.address).finish_non_exhaustive()
     }
 }

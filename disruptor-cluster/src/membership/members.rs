@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// A node's liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
@@ -23,7 +23,7 @@ pub enum State {
 }
 
 /// A node's role in a pipeline.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// It accepts events.
@@ -33,7 +33,8 @@ pub enum Role {
 }
 
 /// A pipeline that runs on a node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+// Gossip carries these fields and the variants of `Role` in order: a change needs a new wire version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Pipeline {
     /// Its name: 1 to 200 bytes.

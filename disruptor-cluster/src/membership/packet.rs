@@ -9,8 +9,9 @@
 //! | 8 | number of the packet, counted by the sender |
 //! | … | content, by kind |
 //!
-//! All numbers are big-endian. Records and strings have a one-byte length prefix. A reader skips unknown
-//! bytes at the end of a record, so later releases can add fields without a new format.
+//! Gossip, members and pipelines are encoded as postcard. Elsewhere, numbers are big-endian, and records and
+//! strings have a one-byte length prefix. A reader skips unknown bytes at the end of a record, so later
+//! releases can add fields without a new format.
 //!
 //! A *session* is a random number that identifies one run of a node, and has nothing to do with a service's
 //! sessions. A *greeting* is a hello, or the welcome that answers it. A *record* is a group of fields.
@@ -18,6 +19,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::Buf;
+use serde::{Deserialize, Serialize};
 
 use super::identity::Identity;
 use super::seal::SEAL_BYTES;
@@ -33,7 +35,9 @@ const HEAD_BYTES: usize = 26;
 pub(super) const OVERHEAD_BYTES: usize = SEAL_BYTES + HEAD_BYTES + 8;
 
 /// What a packet is for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::TryFrom)]
+#[try_from(repr)]
+#[repr(u8)]
 pub(super) enum Kind {
     /// Asks which node is at an address. It changes nothing at the receiver, so replaying it is harmless.
     Hello = 1,
@@ -54,12 +58,6 @@ pub(super) enum Kind {
 impl Kind {
     pub(super) fn is_greeting(self) -> bool {
         matches!(self, Self::Hello | Self::Welcome)
-    }
-
-    fn from_number(number: u8) -> Result<Self, Refused> {
-        use Kind::{AskMembers, AskPipelines, Gossip, Hello, Members, Pipelines, Welcome};
-        let all = [Hello, Welcome, Gossip, AskMembers, Members, AskPipelines, Pipelines];
-        all.into_iter().find(|kind| *kind as u8 == number).ok_or(Refused::Malformed)
     }
 }
 
@@ -90,7 +88,7 @@ impl Head {
         if format != GREETING_FORMAT && format != own_format {
             return Err(Refused::OtherFormat);
         }
-        let kind = Kind::from_number(packet.try_get_u8()?)?;
+        let kind = Kind::try_from(packet.try_get_u8()?).map_err(|_| Refused::Malformed)?;
         // Greetings must have their own format, and no other kind of packet may have it.
         if kind.is_greeting() != (format == GREETING_FORMAT) {
             return Err(Refused::Malformed);
@@ -102,22 +100,29 @@ impl Head {
     }
 }
 
+pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_vec(value).expect("postcard encodes these types")
+}
+
+/// Reads a value that `encode` has written.
+pub(super) fn take<'a, T: Deserialize<'a>>(packet: &mut &'a [u8]) -> Result<T, Refused> {
+    let (value, rest) = postcard::take_from_bytes(packet).map_err(|_| Refused::Malformed)?;
+    *packet = rest;
+    Ok(value)
+}
+
 /// Writes a length-prefixed record or string.
-pub(super) fn put_record(packet: &mut Vec<u8>, record: &[u8]) {
+fn put_record(packet: &mut Vec<u8>, record: &[u8]) {
     packet.push(u8::try_from(record.len()).expect("names, addresses and versions have limits"));
     packet.extend(record);
 }
 
 /// Reads a length-prefixed record or string.
-pub(super) fn take_record<'a>(packet: &mut &'a [u8]) -> Result<&'a [u8], Refused> {
+fn take_record<'a>(packet: &mut &'a [u8]) -> Result<&'a [u8], Refused> {
     let length = packet.try_get_u8()?.into();
     let (record, rest) = packet.split_at_checked(length).ok_or(Refused::Malformed)?;
     *packet = rest;
     Ok(record)
-}
-
-pub(super) fn take_text<'a>(packet: &mut &'a [u8]) -> Result<&'a str, Refused> {
-    str::from_utf8(take_record(packet)?).map_err(|_| Refused::Malformed)
 }
 
 const LEFT: u8 = 1;
@@ -154,7 +159,7 @@ pub(super) fn take_identity(packet: &mut &[u8]) -> Result<Identity, Refused> {
         Ipv6Addr::from_bits(record.try_get_u128()?).into()
     };
     let address = SocketAddr::new(ip, record.try_get_u16()?);
-    let name = take_text(&mut record)?;
+    let name = str::from_utf8(take_record(&mut record)?).map_err(|_| Refused::Malformed)?;
     let has_left = flags & LEFT != 0;
     Ok(Identity::new(name, address, session, generation, has_left))
 }

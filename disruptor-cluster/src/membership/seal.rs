@@ -4,8 +4,6 @@
 //! `MAGIC`, the mode (`PLAIN` or `ENCRYPTED`), the format, and then either the plain content, or a nonce and
 //! the encrypted content with its authentication tag.
 
-use std::fmt;
-
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
 use hkdf::Hkdf;
@@ -26,7 +24,8 @@ const NONCE_BYTES: usize = 24;
 pub(super) const SEAL_BYTES: usize = 2 + NONCE_BYTES + 16;
 
 /// A secret that the nodes of a cluster share.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Secret")]
 pub struct Secret([u8; 32]);
 
 impl Secret {
@@ -49,12 +48,6 @@ impl Secret {
         let mut key = [0; 32];
         Hkdf::<Sha256>::new(None, &self.0).expand(purpose, &mut key).expect("32 bytes are a valid length");
         key
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Secret")
     }
 }
 

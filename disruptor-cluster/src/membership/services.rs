@@ -5,39 +5,28 @@
 //! packets. A joining node fetches the list in chunks.
 //!
 //! `OwnList` is this node's own list, and `ListCopy` is its copy of another node's list. The node with the
-//! copy sends an `Ask`, and gets a *part* in response: a `PartHead`, and then records. A record holds one
-//! pipeline, or the node's details (`About`). The module has nothing to do with durable services.
+//! copy sends an `Ask`, and gets a `Part` in response. The module has nothing to do with durable services.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use bytes::Buf;
+use serde::{Deserialize, Serialize};
 
-use super::packet::{put_record, take_record, take_text};
+use super::packet::{encode, take};
 use super::traffic::Refused;
-use super::{Error, Pipeline, Role};
+use super::{Error, Pipeline};
 
 /// The maximum number of pipelines on a node.
 const MAX_PIPELINES: usize = 10_000;
 
-/// The size of the four change numbers with which a part begins.
-const PART_HEAD_BYTES: usize = 32;
+/// How many bytes the varints of a part can gain while it is filled: `until`, and the number of pipelines.
+const VARINT_GROWTH_BYTES: usize = 9 + 1;
 
 /// The number of a list's first change, which is the node's details.
 pub(super) const FIRST_CHANGE: u64 = 1;
 
-const ABOUT: u8 = 1;
-const PIPELINE: u8 = 2;
-
-/// The values of the byte with a node's role in a pipeline.
-const LEADER: u8 = 1;
-const STANDBY: u8 = 2;
-
-/// A bit in the optional byte of flags that follows a pipeline's name.
-const MOVABLE: u8 = 1;
-
 /// The details that a node advertises along with its pipelines.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct About {
     pub(super) http: Option<String>,
     pub(super) version: String,
@@ -59,7 +48,7 @@ pub(super) struct OwnList {
 }
 
 /// Asks for the changes of a list.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ask {
     /// The last change that the copy has.
     pub(super) copied_until: u64,
@@ -67,18 +56,9 @@ pub(super) struct Ask {
     pub(super) last_removal: u64,
 }
 
-impl Ask {
-    pub(super) fn write(self) -> Vec<u8> {
-        [self.copied_until.to_be_bytes(), self.last_removal.to_be_bytes()].concat()
-    }
-
-    pub(super) fn read(mut content: &[u8]) -> Result<Self, Refused> {
-        Ok(Self { copied_until: content.try_get_u64()?, last_removal: content.try_get_u64()? })
-    }
-}
-
-/// The change numbers with which a part of a list begins. The part's records follow them.
-struct PartHead {
+/// As many consecutive changes of a list as fit into one packet.
+#[derive(Serialize, Deserialize)]
+struct Part {
     /// The change that the part follows, or 0 if it begins the whole list.
     since: u64,
     /// The list's last removal.
@@ -87,23 +67,9 @@ struct PartHead {
     until: u64,
     /// The list's last change.
     last_change: u64,
-}
-
-impl PartHead {
-    fn write(&self, part: &mut Vec<u8>) {
-        for number in [self.since, self.last_removal, self.until, self.last_change] {
-            part.extend(number.to_be_bytes());
-        }
-    }
-
-    fn read(part: &mut &[u8]) -> Result<Self, Refused> {
-        Ok(Self {
-            since: part.try_get_u64()?,
-            last_removal: part.try_get_u64()?,
-            until: part.try_get_u64()?,
-            last_change: part.try_get_u64()?,
-        })
-    }
+    /// Only a part that begins the whole list has the node's details.
+    about: Option<About>,
+    pipelines: Vec<Pipeline>,
 }
 
 impl OwnList {
@@ -174,80 +140,32 @@ impl OwnList {
     /// the copy lacks, as many as fit into `room` bytes.
     pub(super) fn encode_part(&self, ask: Ask, room: usize) -> Vec<u8> {
         let has_missed_removal = ask.last_removal != self.last_removal;
-        // A removal has no record that could be sent. So a copy that has missed a removal starts again at 0,
+        // A removal leaves nothing that could be sent. So a copy that has missed a removal starts again at 0,
         // and gets the whole list.
         let since = if has_missed_removal { 0 } else { ask.copied_until.min(self.last_change) };
-        let mut records = Vec::new();
-        let is_from_start = since == 0;
-        if is_from_start {
-            put_record(&mut records, &about_record(&self.about));
-        }
-        let until = self.put_changes(&mut records, since, room);
-        let mut part = Vec::with_capacity(PART_HEAD_BYTES + records.len());
-        let head = PartHead { since, last_removal: self.last_removal, until, last_change: self.last_change };
-        head.write(&mut part);
-        part.extend(records);
-        part
-    }
-
-    /// Appends to `records` a record for each pipeline that has changed after change number `since`, as long
-    /// as the whole reply fits in `room` bytes. Returns the number of the last change that the reply covers.
-    fn put_changes(&self, records: &mut Vec<u8>, since: u64, room: usize) -> u64 {
-        // `FIRST_CHANGE` is always covered. It is the node's details (`self.about`), which the receiver
-        // either has already, or gets at the start of `records`.
-        let mut covered = since.max(FIRST_CHANGE);
+        let mut part = Part {
+            since,
+            last_removal: self.last_removal,
+            // `FIRST_CHANGE` is the node's details, which the receiver either has already, or gets now.
+            until: since.max(FIRST_CHANGE),
+            last_change: self.last_change,
+            about: (since == 0).then(|| self.about.clone()),
+            pipelines: Vec::new(),
+        };
+        let mut bytes = encode(&part).len() + VARINT_GROWTH_BYTES;
         for (&change, name) in self.name_by_change.range(since + 1..) {
-            let record = pipeline_record(&self.pipelines[name]);
-            // `put_record` puts one byte with the length before the record.
-            let bytes_with_length = 1 + record.len();
-            let reply_bytes = PART_HEAD_BYTES + records.len() + bytes_with_length;
-            if reply_bytes > room {
-                return covered;
+            let pipeline = &self.pipelines[name];
+            bytes += encode(pipeline).len();
+            if bytes > room {
+                return encode(&part);
             }
-            put_record(records, &record);
-            covered = change;
+            part.pipelines.push(pipeline.clone());
+            part.until = change;
         }
-        // All changes fit, so the reply covers the list's last change. That may be later than `covered`,
-        // because a removal counts as a change, but has no record.
-        self.last_change
+        // The list's last change may be a removal, which comes after the changes of all pipelines.
+        part.until = self.last_change;
+        encode(&part)
     }
-}
-
-/// Encodes a node's details. A missing HTTP address is written as an empty text.
-fn about_record(about: &About) -> Vec<u8> {
-    let mut record = vec![ABOUT];
-    put_record(&mut record, about.version.as_bytes());
-    put_record(&mut record, about.http.as_deref().unwrap_or_default().as_bytes());
-    record
-}
-
-/// Decodes what follows the first byte of an `about_record`.
-fn read_about(mut record: &[u8]) -> Result<About, Refused> {
-    let version = take_text(&mut record)?.to_owned();
-    let http = take_text(&mut record)?;
-    let http = if http.is_empty() { None } else { Some(http.to_owned()) };
-    Ok(About { http, version })
-}
-
-fn pipeline_record(pipeline: &Pipeline) -> Vec<u8> {
-    let mut record = vec![PIPELINE, if pipeline.role == Role::Leader { LEADER } else { STANDBY }];
-    record.extend(pipeline.epoch.to_be_bytes());
-    record.extend(pipeline.lag.to_be_bytes());
-    put_record(&mut record, pipeline.name.as_bytes());
-    if pipeline.is_movable {
-        record.push(MOVABLE);
-    }
-    record
-}
-
-/// Decodes what follows the first byte of a `pipeline_record`.
-fn read_pipeline(mut record: &[u8]) -> Result<Pipeline, Refused> {
-    let role = if record.try_get_u8()? == LEADER { Role::Leader } else { Role::Standby };
-    let epoch = record.try_get_u64()?;
-    let lag = record.try_get_u64()?;
-    let name = take_text(&mut record)?.to_owned();
-    let is_movable = record.first().is_some_and(|flags| flags & MOVABLE != 0);
-    Ok(Pipeline { name, role, epoch, lag, is_movable })
 }
 
 /// The result of applying a part to a copy.
@@ -295,18 +213,25 @@ impl ListCopy {
 
     /// Updates this copy of another node's list with a `part` that the node has sent. The part must either
     /// start the copy over, or begin where the copy ends. Any other part is ignored.
-    pub(super) fn apply(&mut self, mut part: &[u8]) -> Result<Applied, Refused> {
-        let head = PartHead::read(&mut part)?;
-        if self.starts_over_with(&head) {
+    pub(super) fn apply(&mut self, mut content: &[u8]) -> Result<Applied, Refused> {
+        let part: Part = take(&mut content)?;
+        if self.starts_over_with(&part) {
             // Collect the new list separately. The old one stays visible until the new one is complete.
             self.partial_list = Some(BTreeMap::new());
-        } else if !self.continues_with(&head) {
+        } else if !self.continues_with(&part) {
             return Ok(Applied::Ignored);
         }
-        self.apply_records(part)?;
-        self.copied_until = head.until;
-        self.last_removal = head.last_removal;
-        let lacks_later_parts = head.until < head.last_change;
+        if let Some(about) = part.about {
+            self.about = Arc::new(about);
+        }
+        let list = match &mut self.partial_list {
+            Some(partial_list) => partial_list,
+            None => Arc::make_mut(&mut self.pipelines),
+        };
+        list.extend(part.pipelines.into_iter().map(|pipeline| (pipeline.name.clone(), pipeline)));
+        self.copied_until = part.until;
+        self.last_removal = part.last_removal;
+        let lacks_later_parts = part.until < part.last_change;
         if lacks_later_parts {
             return Ok(Applied::Partial);
         }
@@ -317,41 +242,20 @@ impl ListCopy {
     }
 
     /// Whether the part begins the whole list, and the copy needs that: it is empty, or has missed a removal.
-    fn starts_over_with(&self, head: &PartHead) -> bool {
-        head.since == 0 && (self.copied_until == 0 || head.last_removal != self.last_removal)
+    fn starts_over_with(&self, part: &Part) -> bool {
+        part.since == 0 && (self.copied_until == 0 || part.last_removal != self.last_removal)
     }
 
     /// Whether the part begins where the copy ends, with no removal in between.
-    fn continues_with(&self, head: &PartHead) -> bool {
-        head.since == self.copied_until && head.last_removal == self.last_removal
-    }
-
-    /// Applies the records that the other node has sent. While its whole list is being fetched, pipelines go
-    /// into `partial_list`. Otherwise they go straight into `pipelines`, which readers see.
-    fn apply_records(&mut self, mut records: &[u8]) -> Result<(), Refused> {
-        let list = match &mut self.partial_list {
-            Some(partial_list) => partial_list,
-            None => Arc::make_mut(&mut self.pipelines),
-        };
-        while records.has_remaining() {
-            let mut record = take_record(&mut records)?;
-            match record.try_get_u8()? {
-                ABOUT => self.about = Arc::new(read_about(record)?),
-                PIPELINE => {
-                    let pipeline = read_pipeline(record)?;
-                    list.insert(pipeline.name.clone(), pipeline);
-                }
-                // Ignore record types from later releases.
-                _ => {}
-            }
-        }
-        Ok(())
+    fn continues_with(&self, part: &Part) -> bool {
+        part.since == self.copied_until && part.last_removal == self.last_removal
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::Role;
 
     fn list_with(pipelines: usize) -> OwnList {
         let about = About { http: Some("http://10.0.0.1".into()), version: "1.2".into() };
@@ -386,6 +290,31 @@ mod tests {
         assert!(list.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
         assert!(!list.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
         assert_eq!(copy(&list, &mut copied), 1);
+    }
+
+    #[test]
+    fn a_part_has_the_bytes_of_this_wire_version_and_a_cut_one_changes_nothing() {
+        let mut list = OwnList::new(About { http: Some("h".into()), version: "v".into() });
+        list.set(Pipeline::new("p", Role::Standby).epoch(3).lag(300).movable(true)).unwrap();
+        let mut copied = ListCopy::default();
+        let part = list.encode_part(copied.next_ask(), 1_000);
+        assert_eq!(part, [0, 0, 2, 2, 1, 1, 1, b'h', 1, b'v', 1, 1, b'p', 1, 3, 172, 2, 1]);
+        for length in 0..part.len() {
+            assert_eq!(copied.apply(&part[..length]), Err(Refused::Malformed));
+            assert_eq!((copied.copied_until(), copied.about()), (0, &About::default()));
+        }
+    }
+
+    #[test]
+    fn a_part_stays_within_its_room_while_its_numbers_grow() {
+        let mut list = OwnList::new(About::default());
+        list.last_change = u64::MAX - 1_000;
+        for number in 0..300 {
+            list.set(Pipeline::new(number.to_string(), Role::Leader)).unwrap();
+        }
+        for room in 400..1_400 {
+            assert!(list.encode_part(ListCopy::default().next_ask(), room).len() <= room, "{room}");
+        }
     }
 
     #[test]

@@ -16,8 +16,8 @@ use foca::{BroadcastHandler, Invalidates};
 
 use super::Node;
 use crate::membership::identity::Identity;
-use crate::membership::packet::{Head, Kind, OVERHEAD_BYTES};
-use crate::membership::services::{Applied, Ask, FIRST_CHANGE, ListCopy};
+use crate::membership::packet::{Head, Kind, OVERHEAD_BYTES, encode, take};
+use crate::membership::services::{Applied, FIRST_CHANGE, ListCopy};
 use crate::membership::traffic::Refused;
 
 /// How many parts a node requests per gossip interval. This bounds the traffic when many nodes change.
@@ -269,7 +269,7 @@ impl Node {
         // The request stays pending, and is sent again if no reply comes in time.
         request.send_at = self.now + self.settings.response_timeout();
         request.unanswered_tries += 1;
-        let ask = copy.next_ask().write();
+        let ask = encode(&copy.next_ask());
         self.send(Kind::AskPipelines, session, address, &ask);
     }
 
@@ -278,9 +278,9 @@ impl Node {
         &mut self,
         head: &Head,
         source: SocketAddr,
-        content: &[u8],
+        mut content: &[u8],
     ) -> Result<(), Refused> {
-        let ask = Ask::read(content)?;
+        let ask = take(&mut content)?;
         let part = self.own_list.encode_part(ask, self.settings.packet_size - OVERHEAD_BYTES);
         self.send(Kind::Pipelines, head.from_session, source, &part);
         Ok(())

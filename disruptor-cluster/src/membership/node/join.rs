@@ -25,9 +25,8 @@ use foca::Member;
 use rand::RngExt;
 
 use super::{Node, Standing};
-use crate::membership::codec::{put_member, take_member};
 use crate::membership::identity::Identity;
-use crate::membership::packet::{Greeting, Head, Kind, Namesake, OVERHEAD_BYTES};
+use crate::membership::packet::{Greeting, Head, Kind, Namesake, OVERHEAD_BYTES, encode, take};
 use crate::membership::traffic::Refused;
 use crate::membership::{Error, Settings};
 
@@ -92,13 +91,12 @@ impl ListPart {
         let mut encoded = Vec::new();
         let mut last_hash = 0;
         for member in members {
-            let length_before = encoded.len();
-            put_member(&mut encoded, member);
-            if encoded.len() > room {
-                encoded.truncate(length_before);
+            let record = encode(member);
+            if encoded.len() + record.len() > room {
                 // The next part begins after the last member that fitted.
                 return Self { encoded, next_cursor: last_hash };
             }
+            encoded.extend(record);
             last_hash = member.id().name_hash;
         }
         Self { encoded, next_cursor: END_OF_LIST }
@@ -534,7 +532,7 @@ impl Node {
         *cursor = next_cursor;
         let mut members = Vec::new();
         while content.has_remaining() {
-            members.push(take_member(&mut content)?);
+            members.push(take(&mut content)?);
         }
         // The other nodes already know these members, so don't broadcast them.
         let broadcast = false;

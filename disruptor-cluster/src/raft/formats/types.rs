@@ -16,7 +16,6 @@ use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
 use openraft::type_config::alias;
 use serde::de::Error as _;
-use serde::ser::SerializeSeq as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::replication::consumers::ConsumerProgress;
@@ -203,9 +202,12 @@ impl From<Members> for Membership {
 /// What an entry does to a stream.
 ///
 /// A variant is encoded as its position, so a new one goes last. It also needs a new `wire::VERSION`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, derive_more::Display)]
+// Omits the contents, which are the users' data.
+#[display("{} bytes for consumers", self.bytes())]
 pub(crate) enum Change {
     /// One batch, as the publishers have filled it.
+    #[display("{_0:?}")]
     Events(Events),
     /// A leader begins with these consumers. Whatever an earlier leader has done but not committed is undone.
     Begin(Vec<String>),
@@ -228,21 +230,10 @@ impl Change {
     }
 }
 
-/// Omits the contents, which are the users' data.
-impl fmt::Display for Change {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Events(events) => write!(f, "{events:?}"),
-            Self::Begin(_) | Self::Progress(_) | Self::State(_) | Self::DeadLetter(_) | Self::Removed(_) => {
-                write!(f, "{} bytes for consumers", self.bytes())
-            }
-        }
-    }
-}
-
 /// A chunk of a saved state or of a dead letter. The chunks of one value follow each other, apart from
 /// events.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, derive_more::Debug)]
+#[debug("`{consumer}` at {next}, from byte {offset} of {total}")]
 pub(crate) struct Part {
     pub(crate) consumer: String,
     /// The first event that isn't part of the state, or the dead letter's number on the leader.
@@ -258,26 +249,15 @@ impl Part {
     }
 }
 
-impl fmt::Debug for Part {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "`{}` at {}, from byte {} of {}", self.consumer, self.next, self.offset, self.total)
-    }
-}
-
 /// Encoded as the first sequence, each event's length, and the events' bytes.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("events {}..{}", _0.first(), _0.end())]
 pub(crate) struct Events(pub(crate) Arc<Batch>);
 
 impl Events {
     /// Returns about how much memory it holds.
     pub(crate) fn bytes(&self) -> usize {
         self.0.size() + size_of_val(self.0.ends())
-    }
-}
-
-impl fmt::Debug for Events {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "events {}..{}", self.0.first(), self.0.end())
     }
 }
 
@@ -295,14 +275,8 @@ struct Lengths<'a> {
 
 impl Serialize for Lengths<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut lengths = serializer.serialize_seq(Some(self.ends.len()))?;
         let mut begin = 0;
-        for &end in self.ends {
-            let length: usize = end - begin;
-            lengths.serialize_element(&length)?;
-            begin = end;
-        }
-        lengths.end()
+        serializer.collect_seq(self.ends.iter().map(|&end| end - std::mem::replace(&mut begin, end)))
     }
 }
 

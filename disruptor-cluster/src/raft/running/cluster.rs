@@ -40,6 +40,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 ///
 /// It has its own tokio runtime. Its methods block, and may be called on any thread, even inside another
 /// runtime. Unless a method says otherwise, it fails with [`Error::Unavailable`] if too few nodes respond.
+#[derive(derive_more::Debug)]
+#[debug("Cluster({:?})", self.name())]
 pub struct Cluster {
     runtime: Handle,
     /// `None` only while this is dropped.
@@ -88,12 +90,6 @@ impl Thread {
         if !is_called_by_job {
             let _ = end_receiver.recv_timeout(2 * CLOSE_TIMEOUT);
         }
-    }
-}
-
-impl std::fmt::Debug for Cluster {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Cluster").field(&self.name()).finish()
     }
 }
 

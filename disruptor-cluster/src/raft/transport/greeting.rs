@@ -51,11 +51,7 @@ pub(crate) async fn write_greeting(socket: &mut Socket, greeting: &Greeting) -> 
 /// Reads what `write_greeting` sends: `MAGIC`, the greeting's length, and the greeting.
 pub(crate) async fn read_greeting(socket: &mut Socket) -> io::Result<Greeting> {
     read_magic(socket).await?;
-    let mut length = [0; 4];
-    for byte in &mut length {
-        *byte = socket.read_u8().await?;
-    }
-    let length = u32::from_le_bytes(length);
+    let length = socket.read_u32_le().await?;
     if length > MAX_GREETING_BYTES {
         return Err(other_protocol());
     }

@@ -1,18 +1,15 @@
 //! The undo log. Each record says how to undo a change and is written before that change is made.
 //!
-//! A record consists of its length (4 bytes, little-endian), a kind, 8-byte numbers, and length-prefixed byte
-//! strings. A record's number is its position in the log. A kill may truncate the last record, in which case
-//! the program never made the change.
+//! Records are encoded as postcard. A record's number is its position in the log. A kill may truncate the
+//! last record, in which case the program never made the change.
 
-use std::ffi::OsStr;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
-use bytes::Buf;
+use serde::{Deserialize, Serialize, Serializer};
 
 use crate::child::{lock, report};
 
@@ -21,86 +18,82 @@ pub(crate) const LOG: &str = "undo";
 pub(crate) const KEPT: &str = "kept";
 
 /// A change, or a sync that covers changes.
-#[derive(Debug, PartialEq)]
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Record<'a> {
     /// Bytes of a file are about to change. `before` is the file's length, `old` the current contents.
-    Write { node: u64, before: u64, offset: u64, length: u64, old: &'a [u8] },
+    Write {
+        node: u64,
+        before: u64,
+        offset: u64,
+        length: u64,
+        #[serde(serialize_with = "in_one_piece")]
+        old: &'a [u8],
+    },
     /// A file or directory is about to be created.
-    Create { path: &'a Path },
+    Create {
+        #[serde(borrow, with = "path_bytes")]
+        path: &'a Path,
+    },
     /// A file is about to be renamed. If `kept` isn't 0, the file that the rename overwrites has been saved
     /// under that number.
-    Rename { from: &'a Path, to: &'a Path, kept: u64 },
+    Rename {
+        #[serde(with = "path_bytes")]
+        from: &'a Path,
+        #[serde(with = "path_bytes")]
+        to: &'a Path,
+        kept: u64,
+    },
     /// A file is about to be removed, and a copy is kept so that it can be restored.
-    Remove { path: &'a Path, kept: u64 },
+    Remove {
+        #[serde(with = "path_bytes")]
+        path: &'a Path,
+        kept: u64,
+    },
     /// The change with this number is complete.
     Done { step: u64 },
     /// A file sync has finished. It covers the changes that were logged before the record `begun`.
     Sync { node: u64, begun: u64 },
     /// Like `Sync`, for the entries of a directory.
-    SyncDirectory { path: &'a Path, begun: u64 },
+    SyncDirectory {
+        #[serde(with = "path_bytes")]
+        path: &'a Path,
+        begun: u64,
+    },
 }
 
 impl<'a> Record<'a> {
     fn encode(&self) -> Vec<u8> {
-        let (kind, numbers, strings): (u8, Vec<u64>, Vec<&[u8]>) = match self {
-            Self::Write { node, before, offset, length, old } => {
-                (0, vec![*node, *before, *offset, *length], vec![old])
-            }
-            Self::Create { path } => (1, vec![], vec![bytes(path)]),
-            Self::Rename { from, to, kept } => (2, vec![*kept], vec![bytes(from), bytes(to)]),
-            Self::Remove { path, kept } => (3, vec![*kept], vec![bytes(path)]),
-            Self::Done { step } => (4, vec![*step], vec![]),
-            Self::Sync { node, begun } => (5, vec![*node, *begun], vec![]),
-            Self::SyncDirectory { path, begun } => (6, vec![*begun], vec![bytes(path)]),
-        };
-        let mut encoded = vec![0; 4];
-        encoded.push(kind);
-        for number in numbers {
-            encoded.extend(number.to_le_bytes());
-        }
-        for string in strings {
-            encoded.extend((string.len() as u32).to_le_bytes());
-            encoded.extend(string);
-        }
-        let length = encoded.len() as u32;
-        encoded[..4].copy_from_slice(&length.to_le_bytes());
-        encoded
+        postcard::to_vec(self).expect("postcard encodes numbers and bytes")
     }
 
     /// Reads the first record. Returns `None` at the end of the log, or where a kill has truncated it.
     pub(crate) fn decode(log: &mut &'a [u8]) -> Option<Self> {
-        let length = u32::from_le_bytes(*log.first_chunk()?) as usize;
-        let fields = &mut log.split_off(..length)?.get(4..)?;
-        Some(match fields.try_get_u8().ok()? {
-            0 => Self::Write {
-                node: fields.try_get_u64_le().ok()?,
-                before: fields.try_get_u64_le().ok()?,
-                offset: fields.try_get_u64_le().ok()?,
-                length: fields.try_get_u64_le().ok()?,
-                old: string(fields)?,
-            },
-            1 => Self::Create { path: path(fields)? },
-            2 => Self::Rename { kept: fields.try_get_u64_le().ok()?, from: path(fields)?, to: path(fields)? },
-            3 => Self::Remove { kept: fields.try_get_u64_le().ok()?, path: path(fields)? },
-            4 => Self::Done { step: fields.try_get_u64_le().ok()? },
-            5 => Self::Sync { node: fields.try_get_u64_le().ok()?, begun: fields.try_get_u64_le().ok()? },
-            6 => Self::SyncDirectory { begun: fields.try_get_u64_le().ok()?, path: path(fields)? },
-            _ => return None,
-        })
+        let (record, rest) = postcard::take_from_bytes(log).ok()?;
+        *log = rest;
+        Some(record)
     }
 }
 
-fn bytes(path: &Path) -> &[u8] {
-    path.as_os_str().as_bytes()
+/// A plain slice would be serialized byte by byte, which is slow in unoptimized builds.
+fn in_one_piece<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
 }
 
-fn string<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = fields.try_get_u32_le().ok()?;
-    fields.split_off(..length as usize)
-}
+/// serde's own form of a path has to be UTF-8.
+mod path_bytes {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
+    use std::path::Path;
 
-fn path<'a>(fields: &mut &'a [u8]) -> Option<&'a Path> {
-    Some(Path::new(OsStr::from_bytes(string(fields)?)))
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(path.as_os_str().as_bytes())
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<&'de Path, D::Error> {
+        Deserialize::deserialize(deserializer).map(|bytes| Path::new(OsStr::from_bytes(bytes)))
+    }
 }
 
 /// The log of the running program.
@@ -167,26 +160,33 @@ pub(crate) fn node(file: &File) -> io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
+
     use super::*;
 
     #[test]
     fn log_records_round_trip_and_a_cut_record_ends_the_log() {
-        let (a, b) = (Path::new("/a b"), Path::new("/c\n"));
+        let (a, b) = (Path::new("/a b"), Path::new(OsStr::from_bytes(b"/c\n\xff")));
         let records = [
             Record::Write { node: 7, before: 3, offset: 1, length: 9, old: b"xy" },
             Record::Create { path: a },
             Record::Rename { from: a, to: b, kept: 4 },
             Record::Remove { path: b, kept: 5 },
             Record::Done { step: 6 },
-            Record::Sync { node: 7, begun: 8 },
+            Record::Sync { node: 7, begun: u64::MAX },
             Record::SyncDirectory { path: a, begun: 9 },
         ];
         let log: Vec<u8> = records.iter().flat_map(Record::encode).collect();
-        for cut in [0, 1, 5, 20] {
-            let mut rest = &log[..log.len() - cut];
+        for length in 0..=log.len() {
+            let mut rest = &log[..length];
             let read: Vec<_> = std::iter::from_fn(|| Record::decode(&mut rest)).collect();
-            let whole = if cut == 0 { records.len() } else { records.len() - 1 };
-            assert_eq!(read, records[..whole], "cut by {cut}");
+            let ends = records.iter().scan(0, |end, record| {
+                *end += record.encode().len();
+                Some(*end)
+            });
+            let whole = ends.take_while(|end| *end <= length).count();
+            assert_eq!(read, records[..whole], "cut to {length}");
         }
     }
 }
