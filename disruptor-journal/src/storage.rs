@@ -73,7 +73,7 @@ pub(crate) fn write_to(
             crate::faults::writes(file, path, offset, bytes.len(), direct.is_some());
             if crate::faults::is_armed(path, what, "write.half") {
                 // Write half of the bytes, even if that ends in the middle of a frame.
-                file.write_all_at(&bytes[..bytes.len() / 2], offset)?;
+                disk::write_at(file, &bytes[..bytes.len() / 2], offset)?;
             }
             crate::faults::reached(path, what, "write.half")?;
         }

@@ -2,44 +2,38 @@
 //! must be in the journal exactly once and in order. The journal must not contain any event that was never
 //! published.
 //!
-//! The test runs its own binary as a child, which performs a fixed workload and prints acknowledgements to
-//! standard output. A first run counts how often each step is reached. Then, for every occurrence of every
-//! step, a new child is killed at that point. The child's output tells the parent which events the journal
-//! must contain.
+//! The test runs its own binary as a child, which performs a fixed workload and reports acknowledgements.
+//! A first run counts how often each step is reached. Then, for every occurrence of every step, a new child
+//! is killed at that point. The child's reports tell the parent which events the journal must contain.
 
 mod common;
 
-use std::collections::BTreeMap;
 use std::env;
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use common::{append, event, events, read, small};
+use disruptor_crash::{Kill, Session, Steps, tell};
 use disruptor_journal::{Reader, Retention, Sequence, SyncPolicy, tools};
 use testkit::until;
-
-/// The directory in which the child works.
-const DIRECTORY: &str = "JOURNAL_KILL_DIRECTORY";
 
 /// The size of the largest batch.
 const MOST: Sequence = 290;
 
 /// Reports that every event below this sequence is durable.
 fn acknowledge(durable: Sequence) {
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "durable {durable}").and_then(|()| out.flush()).expect("the parent listens");
+    tell(format_args!("durable {durable}"));
 }
 
 /// The child's workload. It writes batches across several segments, takes snapshots that release segments,
 /// reopens the journal, and truncates it. It does nothing unless a parent test has started it.
 #[test]
 fn child() {
-    let Ok(directory) = env::var(DIRECTORY) else { return };
-    let directory = Path::new(&directory);
+    let Some(directory) = disruptor_crash::directory() else { return };
+    let directory = directory.as_path();
     // The journal writes the largest batches in pieces.
     let options = || small().frame_size(700).piece_size(1).retention(Retention::Snapshot).snapshots_kept(1);
     let mut written = 0;
@@ -75,9 +69,7 @@ fn child() {
     }
     // Report the truncation before starting it, because from now on the journal may have either the old or
     // the new end.
-    let mut out = std::io::stdout().lock();
-    writeln!(out, "cutting {}", written - 3).and_then(|()| out.flush()).expect("the parent listens");
-    drop(out);
+    tell(format_args!("cutting {}", written - 3));
     // The leaked journal still holds its lock in this process, so truncate a copy.
     let copied = directory.join("copied");
     common::copy(directory, &copied);
@@ -92,42 +84,27 @@ struct ChildRun {
     cutting: Option<Sequence>,
     signal: Option<i32>,
     code: Option<i32>,
+    session: Session,
 }
 
-fn run(directory: &Path, faults: &str) -> ChildRun {
-    let mut child = Command::new(env::current_exe().expect("this test"))
-        .args(["child", "--exact", "--nocapture", "--test-threads=1"])
-        .env(DIRECTORY, directory)
-        .env("JOURNAL_FAULTS", faults)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("a child");
-    let (mut durable, mut cutting) = (0, None);
-    for line in BufReader::new(child.stdout.take().expect("piped")).lines() {
-        let line = line.expect("text");
-        // The test harness may write to the same line before the child's first output.
-        if let Some((_, number)) = line.split_once("durable ") {
-            durable = number.parse().expect("a number");
-        } else if let Some((_, number)) = line.split_once("cutting ") {
-            cutting = Some(number.parse().expect("a number"));
-        }
-    }
-    let status = child.wait().expect("it ends");
-    ChildRun { durable, cutting, signal: status.signal(), code: status.code() }
+fn run(directory: &Path, kill: Option<&Kill>) -> ChildRun {
+    let mut command = Command::new(env::current_exe().expect("this test"));
+    command.args(["child", "--exact", "--nocapture", "--test-threads=1"]);
+    let report = directory.with_file_name("report");
+    let mut session = Session::prepare(&mut command, directory, &report, kill).expect("prepared");
+    let status = command.stdout(Stdio::null()).stderr(Stdio::null()).status().expect("a child");
+    let told = session.told().expect("its reports");
+    let last = |prefix| told.iter().rev().find_map(|line| line.strip_prefix(prefix)?.parse().ok());
+    let (durable, cutting) = (last("durable ").unwrap_or(0), last("cutting "));
+    ChildRun { durable, cutting, signal: status.signal(), code: status.code(), session }
 }
 
 /// Returns the steps of a run, with the number of times that each step was reached.
-fn record_steps() -> BTreeMap<String, u64> {
+fn record_steps() -> Steps {
     let scratch = common::scratch();
-    let record = scratch.path().join("record");
-    let ran = run(&scratch.path().join("day"), &format!("record:{}", record.display()));
+    let ran = run(&scratch.path().join("day"), None);
     assert_eq!((ran.code, ran.durable > 1500), (Some(0), true), "the recording run goes well");
-    let mut steps = BTreeMap::new();
-    for line in fs::read_to_string(record).expect("recorded").lines() {
-        *steps.entry(line.to_owned()).or_default() += 1;
-    }
-    steps
+    ran.session.steps().expect("recorded")
 }
 
 /// Returns the occurrences of a step at which a child is killed, up to a maximum of 100.
@@ -188,7 +165,7 @@ fn a_process_killed_at_any_step_keeps_its_durable_events() {
         for pass in passes(*count) {
             let scratch = common::scratch();
             let directory = scratch.path().join("day");
-            let ran = run(&directory, &format!("kill:{step}:{pass}"));
+            let ran = run(&directory, Some(&Kill { step: step.clone(), pass }));
             let what = format!("{step}, pass {pass} of {count}");
             // The number of times that the background thread reaches a step depends on timing, so this run
             // may not reach the last occurrences.
@@ -267,7 +244,7 @@ fn check_cut(copied: &Path, to: Sequence, what: &str) {
 /// Written events survive the end of the process, because they are still in the page cache.
 #[test]
 fn a_killed_process_keeps_events_that_were_written_without_a_sync() {
-    if env::var(DIRECTORY).is_ok() {
+    if disruptor_crash::directory().is_some() {
         return;
     }
     let scratch = common::scratch();

@@ -44,6 +44,13 @@ pub fn point(step: &str) {
     }
 }
 
+/// Whether the harness will kill the program at some pass of this step. The program can then leave its work
+/// half done before it calls [`point`].
+#[must_use]
+pub fn is_armed(step: &str) -> bool {
+    session().is_some_and(|session| matches!(&session.mode, Mode::Kill { step: armed, .. } if armed == step))
+}
+
 /// Reports a guarantee that the program has made, such as "this write is durable", so that the check can
 /// verify it later. The report survives if the program is killed.
 pub fn tell(promise: impl Display) {

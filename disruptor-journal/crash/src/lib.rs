@@ -62,7 +62,7 @@ mod random;
 mod session;
 
 #[cfg(unix)]
-pub use child::{directory, point, tell};
+pub use child::{directory, is_armed, point, tell};
 #[cfg(unix)]
 pub use error::Error;
 #[cfg(unix)]
