@@ -60,11 +60,9 @@ impl Watch {
             if left.is_zero() {
                 return Ok(false);
             }
-            let timeout = rustix::event::Timespec {
-                tv_sec: left.as_secs().min(i64::MAX as u64) as _,
-                tv_nsec: left.subsec_nanos().into(),
-            };
-            match poll(&mut [PollFd::new(&self.inotify, PollFlags::IN)], Some(&timeout)) {
+            // A time that is too long to convert is as good as no timeout.
+            let timeout = left.try_into().ok();
+            match poll(&mut [PollFd::new(&self.inotify, PollFlags::IN)], timeout.as_ref()) {
                 Ok(_) | Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(Error::io("watch", &self.path)(error.into())),
             }

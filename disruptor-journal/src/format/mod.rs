@@ -18,3 +18,8 @@ pub(crate) const ALIGN: u64 = 8;
 pub(crate) const fn aligned(length: u64) -> u64 {
     length.next_multiple_of(ALIGN)
 }
+
+/// Returns the checksum of bytes that begin with a magic, a version, and the field for this checksum.
+pub(crate) fn checksum(bytes: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
+}

@@ -20,9 +20,11 @@ use std::sync::{Mutex, PoisonError};
 
 use disruptor_runtime::Sequence;
 use rustix::fs::OFlags;
+use zerocopy::little_endian::{I64, U32, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes, transmute};
 
 use crate::error::Error;
-use crate::format::VERSION;
+use crate::format::{VERSION, checksum};
 use crate::storage::{self, Directory, Entry};
 
 pub(crate) const NAME: &str = "progress";
@@ -30,7 +32,7 @@ pub(crate) const NAME: &str = "progress";
 /// The last value in a progress file that a truncation has removed.
 pub(crate) const TRUNCATED: Sequence = -1;
 
-const MAGIC: &[u8; 8] = b"DPJPROGR";
+const MAGIC: [u8; 8] = *b"DPJPROGR";
 const SIZE: usize = 32;
 const OLDEST_BYTES: usize = 12;
 
@@ -152,37 +154,50 @@ impl Progress {
     }
 }
 
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct Stored {
+    magic: [u8; 8],
+    version: U32,
+    checksum: U32,
+    journal: U64,
+    durable: I64,
+}
+
 /// Returns `None` if the record is half written.
 fn decode(bytes: &[u8; SIZE], path: &Entry) -> Result<Option<Record>, Error> {
-    let number = |at: usize| bytes[at..at + 4].try_into().map(u32::from_le_bytes).expect("four bytes");
-    if !bytes.starts_with(MAGIC) || number(12) != checksum(bytes) {
+    let stored: Stored = transmute!(*bytes);
+    if stored.magic != MAGIC || stored.checksum != checksum(bytes) {
         return Ok(None);
     }
-    if number(8) != VERSION {
-        return Err(Error::Version { path: path.to_path_buf(), found: number(8), known: VERSION });
+    if stored.version != VERSION {
+        return Err(Error::Version { path: path.to_path_buf(), found: stored.version.get(), known: VERSION });
     }
-    let word = |at: usize| bytes[at..at + 8].try_into().expect("eight bytes");
-    Ok(Some(Record { journal: u64::from_le_bytes(word(16)), durable: Sequence::from_le_bytes(word(24)) }))
+    Ok(Some(Record { journal: stored.journal.get(), durable: stored.durable.get() }))
 }
 
 fn encode(journal: u64, durable: Sequence) -> [u8; SIZE] {
-    let mut bytes = [0; SIZE];
-    bytes[..8].copy_from_slice(MAGIC);
-    bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
-    bytes[16..24].copy_from_slice(&journal.to_le_bytes());
-    bytes[24..].copy_from_slice(&durable.to_le_bytes());
-    let checksum = checksum(&bytes);
-    bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
-    bytes
-}
-
-fn checksum(bytes: &[u8; SIZE]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
+    let mut stored = Stored {
+        magic: MAGIC,
+        version: VERSION.into(),
+        checksum: U32::ZERO,
+        journal: journal.into(),
+        durable: durable.into(),
+    };
+    stored.checksum = checksum(stored.as_bytes()).into();
+    transmute!(stored)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_record_has_the_documented_layout() {
+        let (start, end) = (&b"DPJPROGR\x01\0\0\0"[..], [7_u64, 258].map(u64::to_le_bytes).concat());
+        let checksum = crc32c::crc32c(&[start, &end].concat()).to_le_bytes();
+        assert_eq!(encode(7, 258)[..], [start, &checksum, &end].concat());
+    }
 
     #[test]
     fn progress_is_read_as_written_and_damage_is_an_error() {

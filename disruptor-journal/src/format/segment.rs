@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::VERSION;
+use super::{VERSION, checksum};
 use crate::error::Error;
 
 /// The size of the segment head in bytes. It is a whole block, so that writing a frame never touches the
@@ -49,13 +49,6 @@ struct Block {
 
 const _: () = assert!(size_of::<Block>() == HEAD as usize);
 
-impl Block {
-    fn checksum(&self) -> u32 {
-        let bytes = self.as_bytes();
-        crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
-    }
-}
-
 impl SegmentHead {
     /// Encodes the head.
     pub(crate) fn to_bytes(self) -> Vec<u8> {
@@ -71,7 +64,7 @@ impl SegmentHead {
             flags: U32::new(if self.recycled { RECYCLED } else { 0 }),
             zeroes: [0; 4044],
         };
-        block.checksum = U32::new(block.checksum());
+        block.checksum = U32::new(checksum(block.as_bytes()));
         block.as_bytes().to_vec()
     }
 
@@ -87,7 +80,7 @@ impl SegmentHead {
         if block.magic != MAGIC {
             return Err(damaged("no segment header".to_owned()));
         }
-        if block.checksum.get() != block.checksum() {
+        if block.checksum.get() != checksum(block.as_bytes()) {
             return Err(damaged("a header with a wrong checksum".to_owned()));
         }
         if block.version.get() != VERSION {

@@ -27,9 +27,7 @@ pub(crate) const HEAD: usize = size_of::<Head>();
 
 impl Head {
     fn checksum(&self, state: &[u8]) -> u32 {
-        let bytes = self.as_bytes();
-        let head = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..]);
-        crc32c::crc32c_append(head, state)
+        crc32c::crc32c_append(super::checksum(self.as_bytes()), state)
     }
 }
 

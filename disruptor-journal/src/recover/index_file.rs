@@ -3,13 +3,14 @@
 
 use std::io::Write;
 
-use disruptor_runtime::Sequence;
 use rustix::fs::OFlags;
+use zerocopy::little_endian::{I64, U64};
+use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::Index;
 use crate::error::Error;
-use crate::format::VERSION;
 use crate::format::names::Name;
+use crate::format::{VERSION, checksum};
 use crate::storage::{Directory, Entry};
 
 const MAGIC: &[u8; 8] = b"DPJINDEX";
@@ -17,23 +18,36 @@ const MAGIC: &[u8; 8] = b"DPJINDEX";
 /// Magic, version, checksum, journal, segment.
 const HEAD: usize = 32;
 
-/// The size of an entry: a sequence and the offset of its frame.
-const ENTRY: usize = 16;
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct StoredEntry {
+    sequence: I64,
+    frame_offset: U64,
+}
+
+/// Returns the bytes of an index file with these encoded entries.
+fn encode(journal: u64, segment: u64, entries: &[u8]) -> Vec<u8> {
+    let mut bytes = [
+        &MAGIC[..],
+        &VERSION.to_le_bytes(),
+        &[0; 4],
+        &journal.to_le_bytes(),
+        &segment.to_le_bytes(),
+        entries,
+    ]
+    .concat();
+    let checksum = checksum(&bytes);
+    bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
+    bytes
+}
 
 /// Writes the index of a segment.
 pub(crate) fn write(directory: &Directory, journal: u64, segment: u64, index: &Index) -> Result<(), Error> {
-    let mut bytes = Vec::with_capacity(HEAD + ENTRY * index.entries().len());
-    bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&VERSION.to_le_bytes());
-    bytes.extend_from_slice(&[0; 4]);
-    bytes.extend_from_slice(&journal.to_le_bytes());
-    bytes.extend_from_slice(&segment.to_le_bytes());
-    for (sequence, at) in index.entries() {
-        bytes.extend_from_slice(&sequence.to_le_bytes());
-        bytes.extend_from_slice(&at.to_le_bytes());
-    }
-    let checksum = checksum(&bytes);
-    bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
+    let entries = index
+        .entries()
+        .iter()
+        .map(|&(sequence, at)| StoredEntry { sequence: sequence.into(), frame_offset: at.into() });
+    let bytes = encode(journal, segment, entries.collect::<Vec<_>>().as_bytes());
     let path = Name::Index(segment).within(directory);
     // An older index may have another name.
     let _ = path.remove();
@@ -44,23 +58,13 @@ pub(crate) fn write(directory: &Directory, journal: u64, segment: u64, index: &I
 /// Reads the index of this segment, if there is a complete one.
 pub(crate) fn read(segment_file: &Entry, journal: u64, segment: u64) -> Option<Index> {
     let bytes = Name::Index(segment).within(segment_file.directory()).read().ok()?;
-    let (head, entries) = bytes.split_at_checked(HEAD)?;
-    let number = |from: usize| head[from..from + 8].try_into().map(u64::from_le_bytes).ok();
-    let is_it = head.starts_with(MAGIC)
-        && head[8..12] == VERSION.to_le_bytes()
-        && head[12..16] == checksum(&bytes).to_le_bytes()
-        && number(16)? == journal
-        && number(24)? == segment;
-    let entries = entries.as_chunks::<ENTRY>().0.iter().map(|entry| {
-        let (sequence, at) = entry.split_at(8);
-        let sequence = Sequence::from_le_bytes(sequence.try_into().expect("eight bytes"));
-        (sequence, u64::from_le_bytes(at.try_into().expect("eight bytes")))
-    });
-    is_it.then(|| Index::of(entries.collect()))
-}
-
-fn checksum(bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..])
+    let entries = bytes.get(HEAD..)?;
+    // Encoding the file again checks all fields of its head.
+    if encode(journal, segment, entries) != bytes {
+        return None;
+    }
+    let entries = <[StoredEntry]>::ref_from_bytes(entries).ok()?;
+    Some(Index::of(entries.iter().map(|entry| (entry.sequence.get(), entry.frame_offset.get())).collect()))
 }
 
 #[cfg(test)]
@@ -80,6 +84,9 @@ mod tests {
         assert_eq!(read(&segment, 8, 3), None);
         let path = Name::Index(3).within(&directory);
         let bytes = path.read().expect("there");
+        assert_eq!(bytes[..12], *b"DPJINDEX\x01\0\0\0");
+        assert_eq!(bytes[12..16], crc32c::crc32c(&[&bytes[..12], &bytes[16..]].concat()).to_le_bytes());
+        assert_eq!(bytes[16..], [7_u64, 3, 5, 4096, 90, 70_000].map(u64::to_le_bytes).concat());
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
