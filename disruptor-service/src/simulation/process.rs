@@ -9,17 +9,12 @@ use std::io::{self, Read, Write};
 use std::process::{Command, Stdio};
 use std::thread;
 
-use disruptor_engine::fields::{Fields, put_bytes};
 use disruptor_journal::Sequence;
 
 use super::Fault;
-use super::replica::{Checks, Disk, Found, Logged, Written};
+use super::replica::{Checks, Disk, Found, Logged};
 use crate::base::declaration::Declaration;
-use crate::base::identity::Caller;
 use crate::base::stamp::Stamp;
-use crate::stages::machine::Results;
-use crate::stored::entry::{ChannelEntry, Entry, Origin};
-use crate::stored::position::Position;
 
 /// Set in the second process, to the number of the simulation that it repeats.
 const SECOND_PROCESS_VARIABLE: &str = "DISRUPTOR_SIMULATION";
@@ -97,7 +92,8 @@ impl SecondProcess {
         let mut replica = checks.start(disk, None)?;
         replica.apply_until(&disk.log, middle as Sequence)?;
         let snapshot = replica.machine.snapshot()?.encode();
-        let printed = Self::rerun_program(simulation_number, &encode_stdin(disk, &snapshot));
+        let input = postcard::to_vec(&(snapshot, &disk.log)).expect("postcard encodes a log");
+        let printed = Self::rerun_program(simulation_number, &input);
         let lines = match result_lines(printed) {
             Ok(lines) => lines,
             Err(cause) => {
@@ -171,7 +167,8 @@ fn first_line(text: &str) -> String {
 fn replay_stdin_and_print<D: Declaration>(checks: &Checks<D>) -> Option<()> {
     let mut input = Vec::new();
     io::stdin().read_to_end(&mut input).ok()?;
-    let (disk, snapshot) = decode_stdin(&input)?;
+    let (snapshot, log) = postcard::from_bytes(&input).ok()?;
+    let disk = Disk { log, manifest: None };
     let print = |line: &str| writeln!(io::stdout(), "{PREFIX}{line}").ok();
     print("started")?;
     let mut machine = match checks.start(&disk, Some(snapshot)) {
@@ -186,77 +183,4 @@ fn replay_stdin_and_print<D: Declaration>(checks: &Checks<D>) -> Option<()> {
         }
     }
     Some(())
-}
-
-/// Encodes the standard input of the second process: the snapshot, and then each entry of the log. An entry
-/// consists of its time and four byte strings: its kind, its causation (where a call comes from), its caller
-/// and its payload. A missing one is empty.
-fn encode_stdin(disk: &Disk, snapshot: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    put_bytes(&mut bytes, snapshot);
-    for Logged { time, written, .. } in &disk.log {
-        let (kind, payload) = written.entry().encode();
-        let causation = if let Written::Call(origin, ..) = written { origin.encode() } else { String::new() };
-        let caller = written.entry().caller().unwrap_or_default();
-        bytes.extend(time.to_le_bytes());
-        for field in [kind.unwrap_or_default().as_bytes(), causation.as_bytes(), caller.as_bytes(), &payload]
-        {
-            put_bytes(&mut bytes, field);
-        }
-    }
-    bytes
-}
-
-/// Decodes the standard input of the second process. Returns a disk with the log, and the snapshot.
-fn decode_stdin(bytes: &[u8]) -> Option<(Disk, &[u8])> {
-    let mut fields = Fields(bytes);
-    let mut disk = Disk::default();
-    let snapshot = fields.bytes()?;
-    while !fields.0.is_empty() {
-        let time = fields.u64()?;
-        let written = decode_written(&mut fields)?;
-        // The results aren't sent, because the second process computes its own.
-        disk.log.push(Logged { time, written, results: Results::default() });
-    }
-    Some((disk, snapshot))
-}
-
-/// Decodes the fields of one entry that follow its time.
-fn decode_written(fields: &mut Fields<'_>) -> Option<Written> {
-    let kind = str::from_utf8(fields.bytes()?).ok()?;
-    let causation = str::from_utf8(fields.bytes()?).ok()?;
-    let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
-    let payload = fields.bytes()?;
-    // `causation` says where a call comes from. For a channel's message, it holds `end`, the channel's
-    // position after the message.
-    if let Some(end) = Position::from_causation(causation) {
-        return Some(Written::Call(Origin::Message(end), caller, payload.to_vec()));
-    }
-    // The other calls are the entries that have no kind.
-    if kind.is_empty() {
-        let origin = Origin::decode(causation).unwrap_or(Origin::Client);
-        return Some(Written::Call(origin, caller, payload.to_vec()));
-    }
-    let entry = Entry::decode_internal(kind, payload, None)?;
-    Some(to_written(entry, caller))
-}
-
-/// Copies an entry that isn't a call into the form that the simulated log keeps.
-fn to_written(entry: Entry<'_>, caller: Option<Caller>) -> Written {
-    match entry {
-        Entry::Version(version) => Written::Other(Entry::Version(version)),
-        Entry::Tick => Written::Other(Entry::Tick),
-        Entry::Session(entry, _) => Written::Session(entry, caller),
-        Entry::Received(pairs) => Written::Received(pairs.to_vec()),
-        Entry::Snapshot => Written::Other(Entry::Snapshot),
-        Entry::Channel(ChannelEntry::Delivered { target, count, .. }) => {
-            Written::Delivered(target.to_owned(), count)
-        }
-        // These entries produce no reply and no outputs, and neither does `Entry::Snapshot`, so it can stand
-        // in for them.
-        Entry::Hashes(_) | Entry::SnapshotHash(_) | Entry::Channel(ChannelEntry::Resume { .. }) => {
-            Written::Other(Entry::Snapshot)
-        }
-        Entry::Call { .. } => unreachable!("a call isn't an internal entry"),
-    }
 }

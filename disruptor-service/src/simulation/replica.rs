@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use disruptor_journal::Sequence;
+use serde::{Deserialize, Serialize};
 
 use super::upgrade::AnyMachine;
 use super::{Fault, View};
@@ -92,7 +93,7 @@ impl From<Failure> for Found {
 }
 
 /// An entry that a simulation can write.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Written {
     Call(Origin, Option<Caller>, Vec<u8>),
     Session(SessionEntry, Option<Caller>),
@@ -100,7 +101,9 @@ pub(super) enum Written {
     Received(Vec<u8>),
     /// The name of another service, and how many of this service's messages it has received.
     Delivered(String, u64),
-    Other(Entry<'static>),
+    Tick,
+    Snapshot,
+    Version(u32),
 }
 
 impl Written {
@@ -120,15 +123,20 @@ impl Written {
                 // delivery. The simulation doesn't track that, and 0 is a safe lower bound.
                 Entry::Channel(ChannelEntry::Delivered { target, count: *count, handled: 0 })
             }
-            Self::Other(entry) => *entry,
+            Self::Tick => Entry::Tick,
+            Self::Snapshot => Entry::Snapshot,
+            Self::Version(version) => Entry::Version(*version),
         }
     }
 }
 
 /// An entry of the simulated log, and the results that the reference has produced for it.
+#[derive(Serialize, Deserialize)]
 pub(super) struct Logged {
     pub(super) time: u64,
     pub(super) written: Written,
+    /// A second process computes its own.
+    #[serde(skip)]
     pub(super) results: Results,
 }
 

@@ -153,7 +153,7 @@ impl<'a, D: Declaration> World<'a, D> {
             Step::Deploy => self.deploy(report)?,
             Step::Upgrade if self.version < self.old_build().map_or(self.max_version, |old| old.version) => {
                 self.version += 1;
-                self.append(Written::Other(Entry::Version(self.version)), self.clock)?;
+                self.append(Written::Version(self.version), self.clock)?;
             }
             // There is no version left to upgrade to, or the step concerns the network between the services,
             // which `network.rs` simulates.
@@ -242,7 +242,7 @@ impl<'a, D: Declaration> World<'a, D> {
     /// Compares the replicas' states, and takes the leader's snapshot, from which later restarts begin.
     fn take_snapshot(&mut self, report: &mut Report) -> Result<(), Found> {
         report.snapshots += 1;
-        self.append(Written::Other(Entry::Snapshot), self.clock)?;
+        self.append(Written::Snapshot, self.clock)?;
         self.compare_states()?;
         self.last_snapshot = Some(self.leader.machine.snapshot()?.encode());
         // A restart begins after the snapshot, so it can't repeat the effects of the entries so far.
@@ -364,14 +364,14 @@ impl<'a, D: Declaration> World<'a, D> {
         // A timer without a call needs only a tick, which is an entry that just advances the time.
         if let Some(Firing::Tick(time)) = self.leader.machine.due().firing(self.clock) {
             report.ticks += 1;
-            return self.append(Written::Other(Entry::Tick), time);
+            return self.append(Written::Tick, time);
         }
         let calls = self.leader.machine.due_calls(self.clock, MAX_SCHEDULED_CALLS)?;
         report.own_calls += calls.len() as u64;
         for OwnCall { origin, time, input, tick_before } in calls {
             if let Some(time) = tick_before {
                 report.ticks += 1;
-                self.append(Written::Other(Entry::Tick), time)?;
+                self.append(Written::Tick, time)?;
             }
             self.append(Written::Call(origin, None, input), time)?;
         }

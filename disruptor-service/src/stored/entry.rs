@@ -8,6 +8,7 @@ use std::fmt::Write;
 use disruptor_engine::Event;
 use disruptor_engine::fields::Fields;
 use disruptor_journal::Sequence;
+use serde::{Deserialize, Serialize};
 
 use super::cause::Cause;
 use super::position::Position;
@@ -99,14 +100,14 @@ impl ChannelEntry<'_> {
     pub(crate) const NOTHING: Self = Self::Delivered { target: "", count: 0, handled: 0 };
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SessionEntry {
     Open { client: u128 },
     Close { client: u128, session: Session, reason: CloseReason },
 }
 
 /// Who made a call. It is stored as the event's `causation`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
     Client,
     /// A call over a connection. Without the details, its number follows that of the previous entry.
@@ -136,7 +137,7 @@ pub(crate) struct OwnCall {
 }
 
 /// The first of the calls that a client has sent together over a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClientCall {
     pub(crate) client: u128,
     pub(crate) number: u64,
