@@ -2,7 +2,7 @@
 //! undo every write that wasn't synced.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::io::{self, BufReader, ErrorKind, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -253,19 +253,9 @@ pub(crate) fn verify_checksummed(path: &Path) -> Result<u64, Error> {
     let mut reader = BufReader::with_capacity(READ_BYTES, file);
     let mut stored_checksum = Vec::new();
     (&mut reader).take(4).read_to_end(&mut stored_checksum).map_err(Error::io("read", path))?;
-    let mut checksum = 0;
-    let mut size = 0;
-    loop {
-        let bytes = reader.fill_buf().map_err(Error::io("read", path))?;
-        let count = bytes.len();
-        if count == 0 {
-            break;
-        }
-        checksum = crc32c::crc32c_append(checksum, bytes);
-        size += count as u64;
-        reader.consume(count);
-    }
-    if stored_checksum != checksum.to_le_bytes() {
+    let mut contents = crc32c::Crc32cWriter::new(io::sink());
+    let size = io::copy(&mut reader, &mut contents).map_err(Error::io("read", path))?;
+    if stored_checksum != contents.crc32c().to_le_bytes() {
         return Err(Error::Damaged { path: path.to_owned(), reason: "its checksum is wrong" });
     }
     Ok(size)

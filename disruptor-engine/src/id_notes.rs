@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use disruptor_runtime::Sequence;
 
+use crate::fields::Fields;
+
 const NAME_PREFIX: &str = "_note-_ids-";
 
 /// The number of notes. Consecutive ranges of sequences take turns at them.
@@ -54,21 +56,14 @@ pub(crate) fn encode<'a>(ids: impl IntoIterator<Item = &'a PlainId>) -> Vec<u8> 
 
 /// Returns the ids that `encode` has stored in `bytes`. The checksum of `bytes` was verified when they were
 /// loaded, so this reports no damage, and just stops at the first entry that it can't parse.
-pub(crate) fn decode(mut bytes: &[u8]) -> Vec<PlainId> {
-    let mut ids = Vec::new();
-    while let Some(id) = take_entry(&mut bytes) {
-        ids.push(id);
-    }
-    ids
-}
-
-/// Removes the first entry from `bytes`, and returns it.
-fn take_entry(bytes: &mut &[u8]) -> Option<PlainId> {
-    let (sequence, rest) = bytes.split_first_chunk()?;
-    let (length, rest) = rest.split_first_chunk()?;
-    let (id, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    *bytes = rest;
-    Some(PlainId { sequence: Sequence::from_le_bytes(*sequence), id: Arc::from(str::from_utf8(id).ok()?) })
+pub(crate) fn decode(bytes: &[u8]) -> Vec<PlainId> {
+    let mut fields = Fields(bytes);
+    let next_entry = || {
+        let (sequence, length) = (fields.i64()?, fields.u32()?);
+        let id = str::from_utf8(fields.take(length as usize)?).ok()?;
+        Some(PlainId { sequence, id: id.into() })
+    };
+    std::iter::from_fn(next_entry).collect()
 }
 
 /// Returns a copy of a note that has only the ids of the events below `end`.

@@ -36,7 +36,7 @@ pub struct Bytes<const N: usize> {
 /// assert!(Text::<8>::new("much too long").is_err());
 /// assert_eq!(&*Text::<4>::cut("über"), "übe");
 /// ```
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 #[repr(transparent)]
 pub struct Text<const N: usize>(Bytes<N>);
 
@@ -77,8 +77,7 @@ impl<const N: usize> Text<N> {
     /// Copies as much of this text as fits.
     #[must_use]
     pub fn cut(text: &str) -> Self {
-        let fits = (0..=N.min(text.len())).rev().find(|at| text.is_char_boundary(*at)).unwrap_or(0);
-        Self::new(&text[..fits]).unwrap_or_default()
+        Self::new(&text[..text.floor_char_boundary(N)]).unwrap_or_default()
     }
 
     /// Replaces the text.
@@ -113,12 +112,6 @@ impl<const N: usize> Default for Bytes<N> {
     }
 }
 
-impl<const N: usize> Default for Text<N> {
-    fn default() -> Self {
-        Self(Bytes::default())
-    }
-}
-
 impl<const N: usize> fmt::Debug for Bytes<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         (**self).fmt(f)
@@ -144,14 +137,6 @@ impl<const N: usize> PartialEq for Bytes<N> {
 }
 
 impl<const N: usize> Eq for Bytes<N> {}
-
-impl<const N: usize> PartialEq for Text<N> {
-    fn eq(&self, other: &Self) -> bool {
-        self.0 == other.0
-    }
-}
-
-impl<const N: usize> Eq for Text<N> {}
 
 impl<const N: usize> PartialEq<str> for Text<N> {
     fn eq(&self, other: &str) -> bool {

@@ -107,15 +107,15 @@ impl Error for Failure {
     }
 }
 
+/// Returns a panic's message. `panic!` carries a `String` if it has formatted it, and a `&str` otherwise.
+#[must_use]
+pub fn panic_text(payload: &(dyn Any + Send)) -> Option<&str> {
+    payload.downcast_ref::<String>().map(String::as_str).or_else(|| payload.downcast_ref().copied())
+}
+
 impl Cause {
     pub(crate) fn panic(payload: Box<dyn Any + Send>) -> Self {
-        let message = if let Some(text) = payload.downcast_ref::<&str>() {
-            (*text).to_owned()
-        } else if let Some(text) = payload.downcast_ref::<String>() {
-            text.clone()
-        } else {
-            "a panic without a message".to_owned()
-        };
+        let message = panic_text(&*payload).unwrap_or("a panic without a message").to_owned();
         Self::Panic(Panic { message, payload: Mutex::new(Some(payload)) })
     }
 }

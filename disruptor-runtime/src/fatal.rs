@@ -1,7 +1,6 @@
 //! Errors that always stop the pipeline.
 
 use std::error::Error;
-use std::fmt;
 
 use crate::failure::BoxError;
 
@@ -20,7 +19,8 @@ use crate::failure::BoxError;
 ///     |value: &u64, _: i64, _: bool| if *value == 3 { Err(Fatal::new("the disk is gone")) } else { Ok(()) };
 /// # assert_eq!(handle(&3, 0, true).expect_err("three").to_string(), "the disk is gone");
 /// ```
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
 pub struct Fatal(BoxError);
 
 impl Fatal {
@@ -34,18 +34,6 @@ impl Fatal {
     #[must_use]
     pub fn into_inner(self) -> BoxError {
         self.0
-    }
-}
-
-impl fmt::Display for Fatal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl Error for Fatal {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        self.0.source()
     }
 }
 
@@ -68,6 +56,8 @@ pub(crate) fn unwrap_fatal(error: BoxError) -> BoxError {
 
 #[cfg(test)]
 mod tests {
+    use std::fmt;
+
     use super::*;
 
     #[derive(Debug)]

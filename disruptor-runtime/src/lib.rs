@@ -153,6 +153,7 @@ pub mod __private {
     pub use disruptor_topology::{Producers, StageRow, Topology};
 
     pub use crate::barrier::{After, AfterPoller, Barrier, Head, PollerGate, Workers};
+    pub use crate::failure::panic_text;
     pub use crate::memory::{Memory, RingMemory};
     pub use crate::pipeline::{Named, Pipeline, StageSet, multi, refused_multi, refused_single, single};
     pub use crate::placement::background;

@@ -315,10 +315,13 @@ fn result(memory: &dyn AnyMemory) -> Result<(), Failure> {
 }
 
 /// Why a join with a deadline returns no handlers.
+#[derive(thiserror::Error)]
 pub enum JoinError<H> {
     /// A stage failed. All threads have ended.
+    #[error(transparent)]
     Failed(Failure),
     /// The deadline passed first. The value contains the pipeline, so that you can keep waiting or halt it.
+    #[error("the pipeline has not ended after {:?}: stages still running: {}", .0.waited, .0.stages.join(", "))]
     Overdue(Overdue<H>),
 }
 
@@ -332,21 +335,6 @@ pub struct Overdue<H> {
     pub stages: Vec<&'static str>,
 }
 
-impl<H> fmt::Display for JoinError<H> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Failed(failure) => failure.fmt(f),
-            Self::Overdue(Overdue { waited, stages, .. }) => {
-                write!(
-                    f,
-                    "the pipeline has not ended after {waited:?}: stages still running: {}",
-                    stages.join(", ")
-                )
-            }
-        }
-    }
-}
-
 impl<H> fmt::Debug for JoinError<H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -356,17 +344,6 @@ impl<H> fmt::Debug for JoinError<H> {
                 .field("waited", &overdue.waited)
                 .field("stages", &overdue.stages)
                 .finish(),
-        }
-    }
-}
-
-impl<H> std::error::Error for JoinError<H> {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            // Skip the failure itself in the chain of sources, because this error already displays its
-            // message.
-            Self::Failed(failure) => std::error::Error::source(failure),
-            Self::Overdue(_) => None,
         }
     }
 }

@@ -13,6 +13,8 @@ use std::path::{Path, PathBuf};
 
 use disruptor_runtime::Sequence;
 
+use crate::fields::Fields;
+
 const MAGIC: [u8; 8] = *b"DPINDEX1";
 
 /// A run is written under this name, and then renamed.
@@ -162,18 +164,16 @@ impl Run {
 
     /// Decodes a head. Returns `None` if its magic or its checksum is wrong.
     fn from_bytes(bytes: [u8; HEAD_BYTES]) -> Option<Self> {
-        let u64_at = |offset: usize| u64::from_le_bytes(bytes[offset..].as_chunks().0[0]);
-        let u32_at = |offset: usize| u32::from_le_bytes(bytes[offset..].as_chunks().0[0]);
-        // The fields follow the 8 bytes of the magic.
+        let mut fields = Fields(&bytes[MAGIC.len()..]);
         let run = Self {
-            first: u64_at(8) as Sequence,
-            end: u64_at(16) as Sequence,
-            segment: u64_at(24),
-            max_time: u64_at(32),
-            last_frame: u32_at(40),
-            frame_checksum: u32_at(44),
-            entry_count: u32_at(48),
-            block_count: u32_at(52),
+            first: fields.i64()?,
+            end: fields.i64()?,
+            segment: fields.u64()?,
+            max_time: fields.u64()?,
+            last_frame: fields.u32()?,
+            frame_checksum: fields.u32()?,
+            entry_count: fields.u32()?,
+            block_count: fields.u32()?,
         };
         // Encoding the head again checks its magic and its checksum.
         (run.to_bytes() == bytes).then_some(run)

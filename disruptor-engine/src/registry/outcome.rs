@@ -19,6 +19,7 @@ use disruptor_runtime::Sequence;
 use super::Counts;
 use super::file::LazyFile;
 use crate::Error;
+use crate::fields::Fields;
 use crate::memory::{Account, Reservation, Use};
 
 /// What a named consumer did with an event.
@@ -44,11 +45,7 @@ pub(crate) const MAX_REASON_BYTES: usize = 10_000;
 
 /// Truncates a reason to the length that is stored, without splitting a character.
 pub(crate) fn cut_reason(reason: &str) -> &str {
-    let mut end = reason.len().min(MAX_REASON_BYTES);
-    while !reason.is_char_boundary(end) {
-        end -= 1;
-    }
-    &reason[..end]
+    &reason[..reason.floor_char_boundary(MAX_REASON_BYTES)]
 }
 
 const REJECTED: u8 = 1;
@@ -376,16 +373,15 @@ struct Frame<'a> {
 
 /// Reads the first record, and moves `bytes` past it. Returns `None` if it is truncated or damaged.
 fn unframe<'a>(bytes: &mut &'a [u8]) -> Option<Frame<'a>> {
-    let (length, rest) = bytes.split_first_chunk()?;
-    let (checksum, rest) = rest.split_first_chunk()?;
-    let (body, later_records) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-    if crc32c::crc32c(body) != u32::from_le_bytes(*checksum) {
+    let mut fields = Fields(bytes);
+    let (length, checksum) = (fields.u32()?, fields.u32()?);
+    let mut body = Fields(fields.take(length as usize)?);
+    if crc32c::crc32c(body.0) != checksum {
         return None;
     }
-    let (sequence, kind_and_payload) = body.split_first_chunk()?;
-    let (kind, payload) = kind_and_payload.split_first()?;
-    *bytes = later_records;
-    Some(Frame { sequence: Sequence::from_le_bytes(*sequence), kind: *kind, payload })
+    let (sequence, [kind]) = (body.i64()?, body.array()?);
+    *bytes = fields.0;
+    Some(Frame { sequence, kind, payload: body.0 })
 }
 
 /// Reads one record of a rejected or dead-lettered event, and moves `bytes` past it. Returns `None` at the

@@ -13,7 +13,6 @@
 //! third record holds a later position that wasn't synced. It survives a process crash, but may not survive a
 //! power failure.
 
-use std::ops::Range;
 use std::path::Path;
 
 use disruptor_runtime::Sequence;
@@ -21,15 +20,11 @@ use disruptor_runtime::Sequence;
 use super::Counts;
 use super::file::LazyFile;
 use crate::Error;
+use crate::fields::Fields;
 
 const BLOCK_BYTES: u64 = 4096;
 
 const RECORD_BYTES: u64 = 24;
-
-// Where a record's fields lie in its bytes.
-const COUNTER_FIELD: Range<usize> = 0..8;
-const SEQUENCE_FIELD: Range<usize> = 8..16;
-const CHECKSUM_FIELD: Range<usize> = 16..20;
 
 /// Stored in place of the last exception if the position has no exception below it.
 const NO_EXCEPTION: Sequence = -1;
@@ -231,19 +226,18 @@ fn unsynced_offset(counter: u64) -> u64 {
 /// Encodes a record: the counter of writes, the position, and a checksum of both.
 fn encode(counter: u64, sequence: Sequence) -> [u8; 24] {
     let mut bytes = [0; 24];
-    bytes[COUNTER_FIELD].copy_from_slice(&counter.to_le_bytes());
-    bytes[SEQUENCE_FIELD].copy_from_slice(&sequence.to_le_bytes());
-    let checksum = crc32c::crc32c(&bytes[..CHECKSUM_FIELD.start]);
-    bytes[CHECKSUM_FIELD].copy_from_slice(&checksum.to_le_bytes());
+    bytes[..8].copy_from_slice(&counter.to_le_bytes());
+    bytes[8..16].copy_from_slice(&sequence.to_le_bytes());
+    let checksum = crc32c::crc32c(&bytes[..16]);
+    bytes[16..20].copy_from_slice(&checksum.to_le_bytes());
     bytes
 }
 
 /// Returns the counter and the sequence of a record, unless it is damaged or was never written.
 fn decode(bytes: &[u8; 24]) -> Option<Decoded> {
-    let number = |field: Range<usize>| bytes[field].try_into().map(u64::from_le_bytes).expect("eight bytes");
-    let is_intact = bytes[CHECKSUM_FIELD] == crc32c::crc32c(&bytes[..CHECKSUM_FIELD.start]).to_le_bytes();
-    let counter = number(COUNTER_FIELD);
-    let sequence = number(SEQUENCE_FIELD) as Sequence;
+    let mut fields = Fields(bytes);
+    let (counter, sequence) = (fields.u64()?, fields.i64()?);
+    let is_intact = fields.u32()? == crc32c::crc32c(&bytes[..16]);
     let was_written = counter > 0;
     if is_intact && was_written { Some(Decoded { counter, sequence }) } else { None }
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::file::LazyFile;
 use crate::Error;
+use crate::fields::Fields;
 
 const CHECKSUM_BYTES: usize = 4;
 
@@ -125,15 +126,11 @@ fn encode(counter: u64, contents: &[u8]) -> Vec<u8> {
 
 /// Reads what `encode` has written. Returns `None` if the bytes are too short, or the checksum is wrong.
 fn decode(bytes: &[u8]) -> Option<Save<'_>> {
-    let (checksum, rest) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
-    let (length, rest) = rest.split_first_chunk::<4>()?;
-    let (counter, rest) = rest.split_first_chunk::<8>()?;
-    let contents = rest.get(..u32::from_le_bytes(*length) as usize)?;
+    let mut fields = Fields(bytes);
+    let (checksum, length, counter) = (fields.u32()?, fields.u32()?, fields.u64()?);
+    let contents = fields.take(length as usize)?;
     let covered = &bytes[CHECKSUM_BYTES..HEAD_BYTES + contents.len()];
-    if crc32c::crc32c(covered) != u32::from_le_bytes(*checksum) {
-        return None;
-    }
-    Some(Save { counter: u64::from_le_bytes(*counter), contents })
+    (crc32c::crc32c(covered) == checksum).then_some(Save { counter, contents })
 }
 
 /// Returns a file's counter, if the file is intact.

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use disruptor_journal::BoxError;
+use disruptor_runtime::__private::panic_text;
 use disruptor_runtime::Sequence;
 
 use crate::backoff::Backoff;
@@ -89,11 +90,8 @@ pub(crate) fn catch<T>(run: impl FnOnce() -> Result<T, BoxError>) -> Result<T, S
 /// Calls `run`, and returns the text of its panic as an error.
 #[inline]
 pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
-        let text = panic.downcast_ref::<&str>().copied();
-        let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        format!("panic: {}", text.unwrap_or("no message"))
-    })
+    catch_unwind(AssertUnwindSafe(run))
+        .map_err(|panic| format!("panic: {}", panic_text(&*panic).unwrap_or("no message")))
 }
 
 /// How many times an event is attempted, and how long to wait between attempts.

@@ -126,11 +126,12 @@ impl From<StateSnapshot> for RingState {
 }
 
 /// The first difference between two traces.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Difference {
     /// The traces come from different schedules. This step differs, or, if both values are `None`, the mode
     /// differs.
+    #[error("the runs differ: expected {expected:?}, found {found:?}")]
     Run {
         /// The step of the first trace.
         expected: Option<Box<Step>>,
@@ -138,6 +139,7 @@ pub enum Difference {
         found: Option<Box<Step>>,
     },
     /// One trace has more entries than the other. Their common entries are equal.
+    #[error("one trace is a prefix of the other: expected {expected} entries, found {found}")]
     Count {
         /// The number of entries in the first trace.
         expected: usize,
@@ -145,6 +147,7 @@ pub enum Difference {
         found: usize,
     },
     /// An entry differs.
+    #[error("entry {at} was {expected:?}, and is {found:?}")]
     Content {
         /// Its index.
         at: usize,
@@ -242,21 +245,3 @@ impl fmt::Display for Entry {
         }
     }
 }
-
-impl fmt::Display for Difference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Run { expected, found } => {
-                write!(f, "the runs differ: expected {expected:?}, found {found:?}")
-            }
-            Self::Count { expected, found } => {
-                write!(f, "one trace is a prefix of the other: expected {expected} entries, found {found}")
-            }
-            Self::Content { at, expected, found } => {
-                write!(f, "entry {at} was {expected:?}, and is {found:?}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for Difference {}

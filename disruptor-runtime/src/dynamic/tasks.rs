@@ -45,18 +45,14 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> DynamicProducer<E, P> {
 }
 
 /// The pipeline sends no wake-ups, so a task that waits for a free slot would sleep forever.
+#[derive(thiserror::Error)]
+#[error(
+    "the pipeline sends no wake-ups, so a task that waits for a free slot would sleep forever: \
+     call `wake_ups` on the builder, or `producer_wait(Blocking::default())`"
+)]
 pub struct NoWakeUps<E: Send + Sync + 'static, P: Publication + 'static = One> {
     /// The unchanged producer.
     pub producer: DynamicProducer<E, P>,
-}
-
-impl<E: Send + Sync + 'static, P: Publication + 'static> fmt::Display for NoWakeUps<E, P> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(
-            "the pipeline sends no wake-ups, so a task that waits for a free slot would sleep forever: \
-             call `wake_ups` on the builder, or `producer_wait(Blocking::default())`",
-        )
-    }
 }
 
 impl<E: Send + Sync + 'static, P: Publication + 'static> fmt::Debug for NoWakeUps<E, P> {
@@ -64,5 +60,3 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> fmt::Debug for NoWakeUp
         f.debug_struct("NoWakeUps").field("producer", &self.producer).finish()
     }
 }
-
-impl<E: Send + Sync + 'static, P: Publication + 'static> std::error::Error for NoWakeUps<E, P> {}

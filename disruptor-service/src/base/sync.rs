@@ -64,11 +64,7 @@ pub(crate) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, String> {
 
 #[cold]
 fn describe_panic(payload: Box<dyn Any + Send>) -> String {
-    // `panic!` carries a `String` if it has formatted its message, and a `&str` otherwise.
-    if let Some(text) = payload.downcast_ref::<String>() {
-        return format!("panicked: {text}");
-    }
-    match payload.downcast_ref::<&str>() {
+    match disruptor_pipeline::__private::panic_text(&*payload) {
         Some(text) => format!("panicked: {text}"),
         None => "panicked".to_owned(),
     }
