@@ -9,16 +9,16 @@
 //! | 8 | number of the packet, counted by the sender |
 //! | … | content, by kind |
 //!
-//! Gossip, members and pipelines are encoded as postcard. Elsewhere, numbers are big-endian, and records and
-//! strings have a one-byte length prefix. A reader skips unknown bytes at the end of a record, so later
-//! releases can add fields without a new format.
+//! SWIM's messages, lists, and requests for lists are encoded as postcard. Elsewhere, numbers are big-endian,
+//! and records and strings have a one-byte length prefix. A reader skips unknown bytes at the end of a
+//! record, so later releases can add fields without a new format.
 //!
 //! A *session* is a random number that identifies one run of a node, and has nothing to do with a service's
 //! sessions. A *greeting* is a hello, or the welcome that answers it. A *record* is a group of fields.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use bytes::Buf;
+use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
 
 use super::identity::Identity;
@@ -76,7 +76,7 @@ impl Head {
         let mut packet = Vec::with_capacity(HEAD_BYTES + content.len());
         packet.extend([self.format, self.kind as u8]);
         for number in [self.to_session, self.from_session, self.counter] {
-            packet.extend(number.to_be_bytes());
+            packet.put_u64(number);
         }
         packet.extend(content);
         packet
@@ -135,13 +135,13 @@ pub(super) fn put_identity(packet: &mut Vec<u8>, node: &Identity) {
     let left_flag = if node.left { LEFT } else { 0 };
     let ipv6_flag = if node.address.is_ipv6() { IPV6 } else { 0 };
     record.push(left_flag | ipv6_flag);
-    record.extend(node.session.to_be_bytes());
-    record.extend(node.generation.to_be_bytes());
+    record.put_u64(node.session);
+    record.put_u64(node.generation);
     match node.address.ip() {
         IpAddr::V4(ip) => record.extend(ip.octets()),
         IpAddr::V6(ip) => record.extend(ip.octets()),
     }
-    record.extend(node.address.port().to_be_bytes());
+    record.put_u16(node.address.port());
     put_record(&mut record, node.name.as_bytes());
     put_record(packet, &record);
 }
@@ -191,10 +191,10 @@ pub(super) struct Namesake {
 impl Greeting {
     pub(super) fn write(&self) -> Vec<u8> {
         let mut content = Vec::new();
-        content.extend(self.token.to_be_bytes());
+        content.put_u64(self.token);
         // The layout has the format that the node writes, and the oldest and the newest that it reads.
         content.extend([self.format; 3]);
-        content.extend(u16::try_from(self.packet_size).expect("it has a limit").to_be_bytes());
+        content.put_u16(u16::try_from(self.packet_size).expect("it has a limit"));
         put_identity(&mut content, &self.node);
         match &self.namesake {
             None => content.push(NO_NAMESAKE),

@@ -10,9 +10,9 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use bytes::Buf;
 use disruptor_engine::lock;
 use foca::{BroadcastHandler, Invalidates};
+use serde::{Deserialize, Serialize};
 
 use super::Node;
 use crate::membership::identity::Identity;
@@ -26,9 +26,6 @@ const MAX_REQUESTS_PER_ROUND: usize = 64;
 /// How many unanswered requests a node sends to a peer before it gives up. The peer's next update or gossip
 /// packet makes it begin again.
 const MAX_UNANSWERED_TRIES: u8 = 10;
-
-/// The broadcast type that announces the latest change number of a node's pipeline list.
-const CHANGED: u8 = 1;
 
 /// The latest change number of each node's pipeline list, according to gossip.
 #[derive(Default)]
@@ -55,6 +52,7 @@ impl ChangeNumbers {
 }
 
 /// A change that is being spread.
+#[derive(Serialize, Deserialize)]
 pub(super) struct Change {
     session: u64,
     last_change: u64,
@@ -72,15 +70,11 @@ impl BroadcastHandler<Identity> for ChangeNumbers {
     type Error = Refused;
 
     /// Handles a broadcast that says that a node's pipeline list has changed. Returns the change if it should
-    /// be gossiped further. Returns `None` for an old change, an unknown node or another type of broadcast.
+    /// be gossiped further. Returns `None` for an old change or an unknown node.
     fn receive_item(&mut self, mut item: &[u8], _: Option<&Identity>) -> Result<Option<Change>, Refused> {
-        if item.try_get_u8()? != CHANGED {
-            return Ok(None);
-        }
-        let session = item.try_get_u64()?;
-        let last_change = item.try_get_u64()?;
-        let is_new = self.lock().record(session, last_change);
-        if is_new { Ok(Some(Change { session, last_change })) } else { Ok(None) }
+        let change: Change = take(&mut item)?;
+        let is_new = self.lock().record(change.session, change.last_change);
+        Ok(is_new.then_some(change))
     }
 }
 
@@ -210,9 +204,7 @@ impl Node {
         let last_change = self.own_list.last_change();
         if self.copies.last_announced < last_change {
             self.copies.last_announced = last_change;
-            let mut item = vec![CHANGED];
-            item.extend(self.identity().session.to_be_bytes());
-            item.extend(last_change.to_be_bytes());
+            let item = encode(&Change { session: self.identity().session, last_change });
             // This can't fail, because the broadcast fits into any packet.
             let _ = self.swim.add_broadcast(&item);
         }

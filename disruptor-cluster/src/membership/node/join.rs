@@ -20,9 +20,9 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Buf;
 use foca::Member;
 use rand::RngExt;
+use serde::{Deserialize, Serialize};
 
 use super::{Node, Standing};
 use crate::membership::identity::Identity;
@@ -44,8 +44,8 @@ const SYNC_TIMEOUT_INTERVALS: u32 = 10;
 /// How many hellos the node sends to another node with the same name.
 const MAX_NAMESAKE_HELLOS: u8 = 3;
 
-/// The size of the token and the cursor before a part of the list of nodes.
-const TOKEN_AND_CURSOR_BYTES: usize = 16;
+/// The most bytes that the varints of a `ListPart` take: the token, the cursor and the number of members.
+const PART_HEAD_BYTES: usize = 10 + 10 + 2;
 
 /// The cursor that asks for the first part of the list of nodes.
 const START_OF_LIST: u64 = 0;
@@ -79,28 +79,13 @@ enum Step {
 }
 
 /// As much of the list of nodes as fits in one packet.
+#[derive(Serialize, Deserialize)]
 struct ListPart {
-    encoded: Vec<u8>,
+    /// The token of the request.
+    token: u64,
     /// The name hash after which the following part begins, or `END_OF_LIST`.
     next_cursor: u64,
-}
-
-impl ListPart {
-    /// Encodes `members` in order, as many as fit in `room` bytes.
-    fn fill(members: &[&Member<Identity>], room: usize) -> Self {
-        let mut encoded = Vec::new();
-        let mut last_hash = 0;
-        for member in members {
-            let record = encode(member);
-            if encoded.len() + record.len() > room {
-                // The next part begins after the last member that fitted.
-                return Self { encoded, next_cursor: last_hash };
-            }
-            encoded.extend(record);
-            last_hash = member.id().name_hash;
-        }
-        Self { encoded, next_cursor: END_OF_LIST }
-    }
+    members: Vec<Member<Identity>>,
 }
 
 impl Node {
@@ -324,7 +309,7 @@ impl Node {
             Step::CopyMembers { seed, cursor } => {
                 let session = seed.session;
                 let address = seed.address;
-                let question = [token.to_be_bytes(), cursor.to_be_bytes()].concat();
+                let question = encode(&(token, *cursor));
                 self.send(Kind::AskMembers, session, address, &question);
             }
         }
@@ -489,37 +474,44 @@ impl Node {
         self.apply_swim_effects();
     }
 
-    /// Responds to a request for a part of the list of nodes. The response has the request's token, the
-    /// cursor for the following part, and the nodes.
+    /// Responds to a request for a part of the list of nodes.
     pub(super) fn handle_ask_members(
         &mut self,
         head: &Head,
         source: SocketAddr,
         mut content: &[u8],
     ) -> Result<(), Refused> {
-        let token = content.try_get_u64()?;
-        let cursor = content.try_get_u64()?;
-        let ListPart { encoded, next_cursor } = self.list_part_after(cursor);
-        let response = [&token.to_be_bytes(), &next_cursor.to_be_bytes(), &encoded[..]].concat();
+        let (token, cursor) = take(&mut content)?;
+        let response = encode(&self.list_part_after(token, cursor));
         self.send(Kind::Members, head.from_session, source, &response);
         Ok(())
     }
 
     /// Returns the part of the list of nodes that begins after the name hash `cursor`. The list includes this
     /// node, and is sorted by name hash.
-    fn list_part_after(&self, cursor: u64) -> ListPart {
+    fn list_part_after(&self, token: u64, cursor: u64) -> ListPart {
         let own = Member::alive(self.identity().clone());
         let all = self.other_swim_members().chain([&own]);
         let mut rest: Vec<_> = all.filter(|member| member.id().name_hash > cursor).collect();
         rest.sort_unstable_by_key(|member| member.id().name_hash);
-        let room = self.settings.packet_size - OVERHEAD_BYTES - TOKEN_AND_CURSOR_BYTES;
-        ListPart::fill(&rest, room)
+        let mut members: Vec<Member<Identity>> = Vec::new();
+        let mut bytes = OVERHEAD_BYTES + PART_HEAD_BYTES;
+        for member in rest {
+            bytes += encode(member).len();
+            // The smallest packet has room for any one member.
+            if bytes > self.settings.packet_size
+                && let Some(last) = members.last()
+            {
+                return ListPart { token, next_cursor: last.id().name_hash, members };
+            }
+            members.push(member.clone());
+        }
+        ListPart { token, next_cursor: END_OF_LIST, members }
     }
 
     /// Applies a part of another node's member list, and requests the next part, or ends the attempt.
     pub(super) fn handle_members(&mut self, mut content: &[u8]) -> Result<(), Refused> {
-        let token = content.try_get_u64()?;
-        let next_cursor = content.try_get_u64()?;
+        let ListPart { token, next_cursor, members } = take(&mut content)?;
         let Some(attempt) = self.attempts.get_mut(&token) else { return Ok(()) };
         let Step::CopyMembers { cursor, .. } = &mut attempt.step else { return Ok(()) };
         let is_last = next_cursor == END_OF_LIST;
@@ -530,10 +522,6 @@ impl Node {
             return Ok(());
         }
         *cursor = next_cursor;
-        let mut members = Vec::new();
-        while content.has_remaining() {
-            members.push(take(&mut content)?);
-        }
         // The other nodes already know these members, so don't broadcast them.
         let broadcast = false;
         let _ = self.swim.apply_many(members.into_iter(), broadcast, &mut self.effects);
