@@ -11,10 +11,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::Error;
-use crate::child::{DIRECTORY, KILL, REPORT, STEPS, TOLD};
-use crate::disk::{Forget, KEPT, LOG, forget};
+use crate::child::{STEPS, TOLD};
+use crate::disk::{Forget, LOG, forget};
 use crate::kill::Kill;
 use crate::random::Random;
+use crate::session::Session;
 
 /// The steps of a program, with the number of times that it reaches each step.
 pub type Steps = BTreeMap<String, u64>;
@@ -119,11 +120,12 @@ impl Harness {
     /// [`Error::Program`] if it fails, [`Error::NoSteps`] if it names none.
     pub fn steps(&self) -> Result<Steps, Error> {
         let scratch = Scratch::new(&self.base)?;
-        let status = self.run(&scratch, "record")?;
+        let (status, session) = self.run(&scratch, None)?;
         if !status.success() {
             return Err(scratch.failed(status));
         }
-        let steps = count(scratch.lines(STEPS)?);
+        // A program that names no step may leave no file.
+        let steps = session.steps().unwrap_or_default();
         if steps.is_empty() { Err(Error::NoSteps) } else { Ok(steps) }
     }
 
@@ -174,7 +176,7 @@ impl Harness {
         report: &mut Report,
     ) -> Result<(), Error> {
         let scratch = Scratch::new(&self.base)?;
-        let status = self.run(&scratch, &format!("{}:{}", kill.step, kill.pass))?;
+        let (status, mut session) = self.run(&scratch, Some(&kill))?;
         if status.signal() != Some(rustix::process::Signal::KILL.as_raw()) {
             if !status.success() {
                 return Err(scratch.failed(status));
@@ -183,7 +185,7 @@ impl Harness {
             return Ok(());
         }
         forget(&scratch.report, &scratch.work, how, self.ignored.as_deref())?;
-        let run = Run { kill, directory: scratch.work.clone(), told: scratch.lines(TOLD)? };
+        let run = Run { kill, directory: scratch.work.clone(), told: session.told()? };
         report.kills += 1;
         check(&run).map_err(|reason| {
             let files = if std::env::var_os(KEEP).is_some() {
@@ -196,15 +198,14 @@ impl Harness {
     }
 
     /// Runs the program until it ends, is killed, or makes no progress.
-    fn run(&self, scratch: &Scratch, plan: &str) -> Result<ExitStatus, Error> {
+    fn run(&self, scratch: &Scratch, kill: Option<&Kill>) -> Result<(ExitStatus, Session), Error> {
+        let mut command = Command::new(&self.program);
+        let session = Session::prepare(&mut command, &scratch.work, &scratch.report, kill)?;
         let output = scratch.report.join(OUTPUT);
         let file = File::create(&output).map_err(Error::io("create", &output))?;
         let errors = file.try_clone().map_err(Error::io("create", &output))?;
-        let mut child = Command::new(&self.program)
+        let mut child = command
             .args(&self.arguments)
-            .env(DIRECTORY, &scratch.work)
-            .env(REPORT, &scratch.report)
-            .env(KILL, plan)
             .stdin(Stdio::null())
             .stdout(file)
             .stderr(errors)
@@ -216,7 +217,7 @@ impl Harness {
             let _ = child.kill();
             let _ = child.wait();
         }
-        waited
+        Ok((waited?, session))
     }
 
     fn wait(&self, child: &mut Child, scratch: &Scratch) -> Result<ExitStatus, Error> {
@@ -261,9 +262,7 @@ impl Scratch {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let root = base.join(format!("disruptor-crash-{}-{number}", std::process::id()));
         let (work, report) = (root.join("work"), root.join("report"));
-        for directory in [&work, &report.join(KEPT)] {
-            fs::create_dir_all(directory).map_err(Error::io("create", directory))?;
-        }
+        fs::create_dir_all(&work).map_err(Error::io("create", &work))?;
         Ok(Self { root, work, report, keeps: false.into() })
     }
 
@@ -271,19 +270,6 @@ impl Scratch {
     fn keep(&self) -> &Path {
         self.keeps.set(true);
         &self.root
-    }
-
-    /// Returns the complete lines of a report. A kill may have truncated the last line.
-    fn lines(&self, name: &str) -> Result<Vec<String>, Error> {
-        let path = self.report.join(name);
-        match fs::read(&path) {
-            Ok(text) => {
-                let end = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
-                Ok(String::from_utf8_lossy(&text[..end]).lines().map(str::to_owned).collect())
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
-            Err(error) => Err(Error::io("read", &path)(error)),
-        }
     }
 
     /// Returns the number of bytes that the program has reported, which grows while it makes progress.
