@@ -6,10 +6,9 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io, process, thread};
 
-use disruptor_cluster::outside_runtime;
 use rustix::process::{Pid, WaitOptions, waitpid};
-use tokio::runtime;
-use tokio::signal::unix::{SignalKind, signal};
+use signal_hook::consts::{SIGCHLD, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 
 use crate::util::log;
 
@@ -22,7 +21,7 @@ pub fn act_as_init() {
     static STARTED: Once = Once::new();
     if process::id() == 1 {
         STARTED.call_once(|| {
-            if let Err(error) = outside_runtime(start) {
+            if let Err(error) = start() {
                 log(format_args!("warning: process 1 cannot catch signals: {error}"));
             }
         });
@@ -36,30 +35,19 @@ pub(crate) fn leave_signals_to_caller() {
 }
 
 fn start() -> io::Result<()> {
-    let runtime = runtime::Builder::new_current_thread().enable_io().build()?;
-    let context = runtime.enter();
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    let mut exits = signal(SignalKind::child())?;
-    drop(context);
-    let listen = async move {
-        loop {
-            tokio::select! {
-                _ = interrupt.recv() => end_by(SignalKind::interrupt()),
-                _ = terminate.recv() => end_by(SignalKind::terminate()),
-                _ = exits.recv() => drop(reap_orphans()),
+    let mut signals = Signals::new([SIGINT, SIGTERM, SIGCHLD])?;
+    let listen = move || {
+        for signal in &mut signals {
+            // Relaxed: see `leave_signals_to_caller`.
+            if signal == SIGCHLD {
+                reap_orphans();
+            } else if !ARE_SIGNALS_HANDLED.load(Ordering::Relaxed) {
+                // Shells and container engines use this code for a process that a signal has ended.
+                process::exit(128 + signal);
             }
         }
     };
-    thread::Builder::new().name("init".to_owned()).spawn(move || runtime.block_on(listen)).map(drop)
-}
-
-fn end_by(signal: SignalKind) {
-    // Relaxed: see `leave_signals_to_caller`.
-    if !ARE_SIGNALS_HANDLED.load(Ordering::Relaxed) {
-        // Shells and container engines use this code for a process that a signal has ended.
-        process::exit(128 + signal.as_raw_value());
-    }
+    thread::Builder::new().name("init".to_owned()).spawn(listen).map(drop)
 }
 
 /// Waiting for any child would take the exit status from the code that has started it, in a stage or in the

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use disruptor_api::{Definition, InputDefinition, InputState, Retention, StdinInput};
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 
 use crate::Error;
 use crate::config::Config;
@@ -39,9 +40,7 @@ impl Local {
         let mut definitions = Config::open_any(file, &mut kinds)?.pipelines;
         read_stdin_by_default(&mut definitions);
         let first_name = definitions.first().map(|definition| definition.name.clone());
-        // `watch_signals` creates a tokio runtime of its own, so it must run outside any runtime of the
-        // caller.
-        let is_interrupted = disruptor_cluster::outside_runtime(watch_signals).map_err(Error::Start)?;
+        let is_interrupted = watch_signals().map_err(Error::Start)?;
         let mut pipelines = start_pipelines(definitions, data, &kinds)?;
         // `start_pipelines` has reordered the pipelines. Move the file's first pipeline back to the front.
         pipelines.sort_by_key(|pipeline| {
@@ -123,30 +122,18 @@ fn publishes_to_any(definition: &Definition, others: &[Definition]) -> bool {
 fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&is_interrupted);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    // `signal` needs a current runtime. The handlers are installed before the thread starts, so that they are
-    // in place when this function returns.
-    let context = runtime.enter();
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    drop(context);
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
     crate::init::leave_signals_to_caller();
     thread::Builder::new().name("signals".to_owned()).spawn(move || {
-        runtime.block_on(next_signal(&mut interrupt, &mut terminate));
-        // Relaxed: the flag guards no other data.
-        flag.store(true, Ordering::Relaxed);
-        runtime.block_on(next_signal(&mut interrupt, &mut terminate));
-        // Shells use this status for a process that Ctrl-C has ended.
-        std::process::exit(130);
+        for _ in &mut signals {
+            // Relaxed: the flag guards no other data.
+            if flag.swap(true, Ordering::Relaxed) {
+                // Shells use this status for a process that Ctrl-C has ended.
+                std::process::exit(130);
+            }
+        }
     })?;
     Ok(is_interrupted)
-}
-
-async fn next_signal(interrupt: &mut Signal, terminate: &mut Signal) {
-    tokio::select! {
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
 }
 
 /// Runs the examples of all pipelines in a file, which is a server configuration or the definition of one

@@ -200,8 +200,8 @@ impl Server {
     fn run_until_signal(self, hang_ups: HangUps, started: impl FnOnce(&Self)) -> Result<(), Error> {
         let limit = self.running().builder.stop_within;
         let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
-        // Announce the start, to the caller and to systemd, only after `Signals::listen`. That call needs
-        // file descriptors, and clients that connect after the announcement could use them all up.
+        // Announce the start, to the caller and to systemd, only after `Signals::listen`. Until then, a
+        // SIGTERM would end the process without an orderly stop.
         started(&self);
         notify(NotifyState::Ready);
         while signals.wait() == Request::Reload {

@@ -2,19 +2,21 @@
 //! can hang too, and this thread can still end the process.
 
 use std::sync::mpsc::{self, Receiver};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{io, process, thread};
 
-use disruptor_cluster::outside_runtime;
-use tokio::runtime;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::oneshot;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::{self, Handle};
 
 use crate::init;
 use crate::util::log;
 
 /// How long a server may take to close its files, after it has stopped waiting for requests and stages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often the thread looks for a second signal while the server stops. It can't wait for a signal with a
+/// timeout, and a second thread might fail to start.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What a signal asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,19 +27,12 @@ pub(crate) enum Request {
 
 /// Keeps a SIGHUP from ending the process, and remembers it for [`Signals`]. A server can take seconds to
 /// start, and a SIGHUP that asks for a reload, as after a certificate's renewal, can arrive meanwhile.
-pub(crate) struct HangUps(Signal);
+pub(crate) struct HangUps(iterator::Signals);
 
 impl HangUps {
     /// Starts to catch SIGHUP, which would otherwise end the process while the server is starting.
     pub(crate) fn catch() -> io::Result<Self> {
-        // A temporary runtime is enough to install the handler. Tokio's handler is global, so any later
-        // runtime delivers the signal. `outside_runtime` is needed because Tokio panics if a runtime is
-        // dropped inside another one.
-        outside_runtime(|| {
-            let runtime = runtime::Builder::new_current_thread().enable_io().build()?;
-            let _context = runtime.enter();
-            signal(SignalKind::hangup()).map(Self)
-        })
+        iterator::Signals::new([SIGHUP]).map(Self)
     }
 }
 
@@ -45,30 +40,27 @@ impl HangUps {
 /// stop and to drop this value. Otherwise the thread ends the process.
 pub(crate) struct Signals {
     requests: Receiver<Request>,
-    _alive: oneshot::Sender<()>,
+    handle: Handle,
 }
 
 impl Signals {
     /// Starts a thread that turns signals into requests to reload or to stop. After a request to stop, the
     /// thread ends the process at the next SIGINT or SIGTERM, or once `limit` plus `CLOSE_TIMEOUT` has
     /// passed. `limit` is how long a stopping server waits for its clients' requests and its stages.
-    pub(crate) fn listen(limit: Duration, hang_ups: HangUps) -> io::Result<Self> {
-        let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-        let listener = Listener::new(&runtime, hang_ups)?;
+    pub(crate) fn listen(limit: Duration, HangUps(mut signals): HangUps) -> io::Result<Self> {
+        signals.add_signal(SIGINT)?;
+        signals.add_signal(SIGTERM)?;
         init::leave_signals_to_caller();
+        let handle = signals.handle();
         let (sender, requests) = mpsc::channel();
-        // Nothing is ever sent: dropping `Signals` drops `_alive`, which ends the thread.
-        let (_alive, dropped) = oneshot::channel();
         thread::Builder::new().name("signals".to_owned()).spawn(move || {
-            runtime.block_on(async {
-                tokio::select! {
-                    biased;
-                    _ = dropped => {}
-                    () = listener.run(sender, limit) => {}
-                }
-            });
+            for _ in signals.forever().take_while(|signal| *signal == SIGHUP) {
+                let _ = sender.send(Request::Reload);
+            }
+            let _ = sender.send(Request::Stop);
+            watch_stop(signals, limit.saturating_add(CLOSE_TIMEOUT));
         })?;
-        Ok(Self { requests, _alive })
+        Ok(Self { requests, handle })
     }
 
     /// Blocks until a signal arrives, and returns what it asks for. Returns `Stop` if the thread has ended.
@@ -77,45 +69,24 @@ impl Signals {
     }
 }
 
-/// The signals that the thread listens for.
-struct Listener {
-    interrupt: Signal,
-    terminate: Signal,
-    hang_up: Signal,
+impl Drop for Signals {
+    fn drop(&mut self) {
+        self.handle.close();
+    }
 }
 
-impl Listener {
-    /// Starts to catch SIGINT and SIGTERM, in addition to SIGHUP.
-    fn new(runtime: &runtime::Runtime, HangUps(hang_up): HangUps) -> io::Result<Self> {
-        let _context = runtime.enter();
-        let interrupt = signal(SignalKind::interrupt())?;
-        let terminate = signal(SignalKind::terminate())?;
-        Ok(Self { interrupt, terminate, hang_up })
-    }
-
-    /// Turns signals into requests, up to the request to stop. After that, it ends the process at the next
-    /// SIGINT or SIGTERM, or if the server hasn't stopped within `limit` plus `CLOSE_TIMEOUT`.
-    async fn run(mut self, requests: mpsc::Sender<Request>, limit: Duration) {
-        while self.next_request().await == Request::Reload {
-            let _ = requests.send(Request::Reload);
+/// Ends the process at the next SIGINT or SIGTERM, or if the server hasn't stopped within `timeout`.
+fn watch_stop(mut signals: iterator::Signals, timeout: Duration) {
+    let started = Instant::now();
+    while !signals.is_closed() {
+        if signals.pending().any(|signal| signal != SIGHUP) {
+            // 130 is the usual exit code of an interrupted process.
+            process::exit(130);
         }
-        let _ = requests.send(Request::Stop);
-        let timeout = limit.saturating_add(CLOSE_TIMEOUT);
-        // 130 is the usual exit code of an interrupted process.
-        tokio::select! {
-            _ = self.interrupt.recv() => process::exit(130),
-            _ = self.terminate.recv() => process::exit(130),
-            () = tokio::time::sleep(timeout) => give_up(timeout),
+        if started.elapsed() >= timeout {
+            give_up(timeout);
         }
-    }
-
-    /// Waits for a signal, and returns what it asks for.
-    async fn next_request(&mut self) -> Request {
-        tokio::select! {
-            _ = self.interrupt.recv() => Request::Stop,
-            _ = self.terminate.recv() => Request::Stop,
-            _ = self.hang_up.recv() => Request::Reload,
-        }
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
