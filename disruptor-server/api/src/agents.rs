@@ -1,8 +1,10 @@
 //! The agents of a program that embeds the server.
 
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 /// The state of an agent.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ShownAgent))]
 #[non_exhaustive]
@@ -25,13 +27,10 @@ pub struct AgentStatus {
     /// The number of messages that the agent has dead-lettered.
     pub dead: u64,
     /// How long the agent has been handling its current message, in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_for: Option<f64>,
     /// The median latency from publishing a message until this agent handles it, in seconds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
     /// The reason for the last failure.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }
 

@@ -3,8 +3,10 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 /// An active alert.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -14,18 +16,14 @@ pub struct Alert {
     /// The kind of problem.
     pub kind: AlertKind,
     /// The affected pipeline. Absent if the alert is about the whole server.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "orders"))]
     pub pipeline: Option<String>,
     /// The affected stage or input, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "notify"))]
     pub stage: Option<String>,
     /// The sequence of the stage's current event.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub event: Option<u64>,
     /// The number of affected events.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub events: Option<u64>,
     /// What is wrong.
     #[cfg_attr(

@@ -2,6 +2,7 @@
 //! unchanged. `docs/reference/formats.md` describes the format.
 
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 /// The media type of a body that consists of records.
 pub const MEDIA_TYPE: &str = "application/octet-stream";
@@ -42,6 +43,7 @@ pub struct BackupSource {
 }
 
 /// The range of a pipeline's events, and the history to which these events belong.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Bounds {
@@ -63,10 +65,8 @@ pub struct Bounds {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub continues: bool,
     /// In the bounds at which a copy ends: the sequence below which retention has removed the events.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expired: Option<i64>,
     /// In the same bounds: when the definition was stored, in microseconds since 1970.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub defined_micros: Option<u64>,
     /// In the same bounds: whether the service has logged something for a channel since `held_from`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

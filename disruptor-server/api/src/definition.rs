@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_with::skip_serializing_none;
 
 use crate::error::Problem;
 use crate::inputs::InputDefinition;
@@ -11,6 +12,7 @@ use crate::stages::StageDefinition;
 use crate::units::{ByteSize, Retention};
 
 /// The definition of a pipeline. A name is enough: `{"name": "orders"}` defines a durable stream.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -22,7 +24,6 @@ pub struct Definition {
     pub name: String,
     /// The order of the stages, in the arrow syntax of `disruptor!`. Optional if the pipeline has only one
     /// stage.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
     pub flow: Option<String>,
     /// The stages by name. The flow can also name the built-in `journal` stage and the server's custom
@@ -39,34 +40,27 @@ pub struct Definition {
     pub examples: Vec<Example>,
     /// The number of slots in the queue, a power of two. Publishers block once that many events wait to
     /// be written to disk. The default is 8192.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = 8192))]
     pub size: Option<usize>,
     /// Whether several clients can publish at the same time. The default is `multi`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub producers: Option<Producers>,
     /// Whether the pipeline is replicated in a cluster, and whether publishing waits for the replicas. The
     /// flow of a replicated pipeline can include the built-in stage `replicate`. The default is `quorum` in a
     /// cluster, and `local` otherwise. A change that omits this key keeps the pipeline's value.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consistency: Option<Consistency>,
     /// How the thread that writes the journal waits for events. The default is `blocking`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait_strategy: Option<WaitStrategy>,
     /// Which events are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`. Events that a stage
     /// hasn't handled yet are also kept. The default is `all`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "7 days"))]
     pub retention: Option<Retention>,
     /// The maximum size of an event, including its envelope. The default is 1 MiB.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "1 MiB"))]
     pub max_event: Option<ByteSize>,
     /// The service that owns this pipeline as its log or its outputs. Only servers set this key, and they
     /// store and replicate it with the definition. A server that doesn't run the service therefore knows not
     /// to write to the pipeline, and a release without services refuses to open the pipeline.
     #[doc(hidden)]
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "schemars", schemars(skip))]
     #[cfg_attr(feature = "utoipa", schema(ignore))]
     pub service: Option<String>,
@@ -101,13 +95,13 @@ impl Definition {
 }
 
 /// A test case: events and the expected results of the stages.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Example {
     /// What the example shows.
-    #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "an order without a quantity is rejected"))]
     pub name: Option<String>,
     /// The data of the events to publish, in order.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use serde_with::skip_serializing_none;
 
 /// The kind of an error, for programs. Messages may change; codes don't. Newer servers may add codes: fall
 /// back to the HTTP status for an unknown one.
@@ -157,6 +158,7 @@ impl Code {
 }
 
 /// Why a request failed: problem details as in RFC 9457.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = FailureDetails))]
 #[non_exhaustive]
@@ -179,18 +181,14 @@ pub struct Refusal {
     #[cfg_attr(feature = "utoipa", schema(required, example = "there is no pipeline `oders`"))]
     pub detail: String,
     /// What to do about it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "create it with POST /api/v1/disruptor"))]
     pub help: Option<String>,
     /// The first sequence that the pipeline still has, if older events were requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first: Option<i64>,
     /// If a conditional append has failed, the sequence of the last event of the key or the pipeline. It is
     /// -1 if there is no such event.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub actual: Option<i64>,
     /// The number of events of this request that were stored before the error. Don't send them again.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stored: Option<u64>,
     /// The valid names, if the request used a name that doesn't exist. Omitted if there are too many to list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -205,6 +203,7 @@ pub struct Refusal {
 
 /// An error in a definition or configuration, with its location and a hint. It prints as
 /// `FILE:LINE:COLUMN: text`, with the hint on the next line.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -219,21 +218,16 @@ pub struct Problem {
     #[cfg_attr(feature = "utoipa", schema(required, example = "there is no key `retenton`"))]
     pub text: String,
     /// How to correct it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "write `retention`"))]
     pub help: Option<String>,
     /// The file, if the text came from one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     // Boxed, so that a `Result` that contains a problem stays under clippy's limit of 128 bytes.
     pub file: Option<Box<str>>,
     /// The line, counted from 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub line: Option<u32>,
     /// The column, counted from 1 in characters.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub column: Option<u32>,
     /// The location as a JSON pointer, such as `/stages/check/filter`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "/retenton"))]
     pub pointer: Option<String>,
     /// The byte offset of the error within the value.

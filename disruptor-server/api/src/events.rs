@@ -6,8 +6,10 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::RawValue;
+use serde_with::skip_serializing_none;
 
 /// The acknowledgement that all events of a request are on disk.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -23,13 +25,10 @@ pub struct Published {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub duplicate: bool,
     /// What the stage did with the event, if the request waited for a stage.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
     /// Why the stage rejected the event, or which upstream stage withheld it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// A suggestion for improving the request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
     /// Names the last event for a condition, like the response's `ETag`. The Rust client fills this in.
     #[serde(skip)]
@@ -58,6 +57,7 @@ pub enum Outcome {
 }
 
 /// An event with its sequence and metadata.
+#[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ReadEvent, bound = ""))]
 #[non_exhaustive]
@@ -70,34 +70,25 @@ pub struct Event<T = Value> {
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
     pub time: SystemTime,
     /// The entity that the event is about, such as an account.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The `Idempotency-Key` with which the event was published.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
     /// Its kind.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
     /// The correlation id, such as the id of a request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub correlation: Option<String>,
     /// The event that caused this event.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub causation: Option<String>,
     /// The version of the data's format.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
     /// The attributes of a CloudEvent that was published in binary mode.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub attributes: BTreeMap<String, String>,
     /// The media type with which the data was published. Absent for plain JSON, and if none was declared.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
     /// How `data` holds bytes that aren't JSON: `text` for a string, or `base64` for `{"base64": "…"}`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encoding: Option<String>,
     /// In a consumer group, the number of this delivery. The first delivery has the number 1.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attempt: Option<u32>,
     /// What was published: JSON, other text as a string, or other bytes as `{"base64": "…"}`.
     #[cfg_attr(feature = "utoipa", schema(value_type = Value))]
@@ -120,6 +111,7 @@ pub struct EventPage<T = Value> {
 }
 
 /// An event that a stage failed to handle, even after retries.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = Dead))]
 #[non_exhaustive]
@@ -136,7 +128,6 @@ pub struct DeadLetter {
     pub time: SystemTime,
     /// The sequence that the event got when it was resent. After a retry in its group, this is its own
     /// sequence.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sent: Option<i64>,
     /// Whether it was dismissed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

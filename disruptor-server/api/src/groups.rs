@@ -6,33 +6,30 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::Value;
+use serde_with::skip_serializing_none;
 
 use crate::events::Event;
 use crate::units::TimeSpan;
 
 /// The settings of a consumer group.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct GroupSettings {
     /// How long a worker has to acknowledge an event. The default is 30 s.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "30 s"))]
     pub ack_wait: Option<TimeSpan>,
     /// How often an event may fail before it becomes a dead letter. The default is 5.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 1_000_000_000))]
     pub attempts: Option<u32>,
     /// Where a new group begins. The default is the first event. An existing group ignores this setting.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start: Option<GroupStart>,
     /// The stage that the group follows. Workers get only the events that this stage has passed on.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
     /// The maximum number of events that are with workers, are waiting for a retry, or are queued behind an
     /// event with the same key. The default is 10,000.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 100_000))]
     pub max_pending: Option<u32>,
 }
@@ -120,6 +117,7 @@ impl utoipa::PartialSchema for GroupStart {
 }
 
 /// The settings and the state of a consumer group. The counts survive restarts.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -132,7 +130,6 @@ pub struct GroupStatus {
     /// How often an event may fail before it becomes a dead letter.
     pub attempts: u32,
     /// The stage that the group follows.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<String>,
     /// The maximum number of events that are with workers, are waiting for a retry, or are queued behind an
     /// event with the same key.
@@ -165,7 +162,6 @@ pub struct GroupStatus {
     /// The number of events that the pipeline no longer had when the group needed them.
     pub expired: u64,
     /// Why the group can't deliver events.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
 

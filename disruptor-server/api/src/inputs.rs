@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use serde_with::skip_serializing_none;
 
 use crate::defaults::with_defaults;
 
@@ -51,6 +52,7 @@ pub enum Form {
 }
 
 /// How to read CSV.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -58,10 +60,8 @@ pub enum Form {
 #[non_exhaustive]
 pub struct CsvOptions {
     /// The separator, such as `;` or `tab`. The default is detected from the header.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub separator: Option<String>,
     /// The decimal mark. A number such as `1.200` or `1,200` needs it.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub decimal: Option<DecimalMark>,
     /// The column types by name; `*` stands for all other columns. By default, plain numbers are numbers,
     /// and a column may not mix them with strings.
@@ -134,6 +134,7 @@ impl TcpInput {
 
 /// Reads files, and follows them as they grow and are rotated. Each event is published once, even across
 /// restarts.
+#[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -145,7 +146,7 @@ pub struct FileInput {
     #[cfg_attr(feature = "utoipa", schema(example = "/var/log/gateway/orders.ndjson"))]
     pub path: String,
     /// The format of the events. The default is `csv` for `.csv` and `.tsv` files, and otherwise `json`.
-    #[serde(rename = "format", default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "format")]
     pub form: Option<Form>,
     /// CSV options. Setting any option implies the format `csv`.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -186,6 +187,7 @@ pub struct StdinInput {
 }
 
 /// The state of an input.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -199,7 +201,6 @@ pub struct InputStatus {
     /// The number of events that the input has published since the pipeline started.
     pub events: u64,
     /// The address on which the input listens.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     /// The number of lines, rows and files that the input has skipped or lost since the pipeline started.
     pub skipped: u64,
@@ -208,7 +209,6 @@ pub struct InputStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
     /// The last error, with its location.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_with::skip_serializing_none;
 
 /// The response to a call or a query.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +25,7 @@ impl<T> Reply<T> {
 }
 
 /// The state of a service on one server.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -59,21 +61,17 @@ pub struct ServiceStatus {
     /// The number of private messages that were sent to a closed session, or not acknowledged before it closed.
     pub dropped_messages: u64,
     /// The range of the log that the service is replaying. Absent unless the service is recovering.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
     /// The stages that run in other processes, and whose process is missing. The recovery waits for them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing_stages: Vec<String>,
     /// The latest snapshot that this server has loaded or written.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<ServiceSnapshot>,
     /// Why the latest snapshot couldn't be written, or why the recovery ignored a snapshot.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot_problem: Option<String>,
     /// The sequences of the inputs that an operator has told the service to skip.
     pub skips: Vec<i64>,
     /// Why the service has stopped. Absent unless the phase is `failed`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<ServiceFailure>,
     /// The names of the service's named queries.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -90,6 +88,7 @@ pub struct ServiceStatus {
 }
 
 /// The build that a voter of a service runs.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -98,10 +97,8 @@ pub struct ServiceBuild {
     /// The server's name.
     pub server: String,
     /// Identifies its program. Absent until the server has told the leader.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub build: Option<String>,
     /// The highest version that this program implements.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub build_version: Option<u32>,
 }
 
@@ -120,6 +117,7 @@ pub struct ServiceEffect {
 }
 
 /// A channel from a service to another one. Only the sender's leader knows of a problem.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -137,20 +135,19 @@ pub struct ServiceChannel {
     /// Whether the backlog keeps clients from calling the sender.
     pub full: bool,
     /// Why the messages don't flow.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// How long they haven't, in seconds.
     pub stalled: f64,
 }
 
 /// Something that has gone wrong without stopping a service, such as a timer that nothing handled.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceWarning {
     /// The stage, if the warning concerns one stage.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub stage: Option<String>,
     /// What has gone wrong.
     pub reason: String,
@@ -219,6 +216,7 @@ pub struct ServiceSnapshot {
 }
 
 /// Why a service has stopped, and how to get it running again.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[serde(default)]
@@ -230,10 +228,8 @@ pub struct ServiceFailure {
     #[cfg_attr(feature = "utoipa", schema(example = "input"))]
     pub kind: String,
     /// The stage that failed, if the failure concerns one stage.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub stage: Option<String>,
     /// The sequence of the log entry at which the service stopped, if the failure concerns one entry.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub sequence: Option<i64>,
     /// What went wrong.
     pub reason: String,

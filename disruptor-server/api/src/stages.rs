@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use serde_with::skip_serializing_none;
 
 use crate::defaults::with_defaults;
 use crate::secret::Secret;
@@ -40,6 +41,7 @@ pub enum StageDefinition {
 }
 
 /// Writes events to files, as one line of JSON each.
+#[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -48,14 +50,12 @@ pub enum StageDefinition {
 pub struct FileStage {
     /// The output directory, which `allow.directories` must permit. The default is `files/STAGE` in the
     /// pipeline's directory.
-    #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "/srv/archive/orders"))]
     pub directory: Option<String>,
     /// The size at which a new file is started. The default is 64 MiB.
     #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "64 MiB"))]
     pub rotate: ByteSize,
     /// The number of files to keep. The default is unlimited.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub keep: Option<u32>,
 }
 
@@ -66,6 +66,7 @@ impl Default for FileStage {
 }
 
 /// Posts events to a URL (a webhook).
+#[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -105,11 +106,9 @@ pub struct HttpStage {
     pub concurrency: u32,
     /// The secret that signs requests as the Standard Webhooks specification describes: `whsec_` followed by
     /// 24 to 64 random bytes in Base64. It is never shown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub secret: Option<Secret>,
     /// The old secret during a rotation. Each request then has two signatures. It is never shown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub previous_secret: Option<Secret>,
 }
@@ -123,6 +122,7 @@ impl HttpStage {
 }
 
 /// Publishes events to NATS. Each message has the event's data.
+#[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -142,14 +142,11 @@ pub struct NatsStage {
     #[cfg_attr(feature = "utoipa", schema(default = true))]
     pub jetstream: bool,
     /// The token, if the server requires one. It is never shown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub token: Option<Secret>,
     /// The user name, if the server requires one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     /// The user's password. It is never shown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
     pub password: Option<Secret>,
     /// The maximum number of messages sent before the stage waits for confirmation. The default is 256.
@@ -175,6 +172,7 @@ impl NatsStage {
 }
 
 /// Publishes events to other pipelines of the server. Each event arrives exactly once, even after a crash.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -183,15 +181,12 @@ impl NatsStage {
 pub struct RouteStage {
     /// The destination pipeline. With `cases`, it receives the events that match no case. If it isn't set,
     /// those events aren't routed.
-    #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "large-orders"))]
     pub to: Option<String>,
     /// A jq filter. An event is routed only if the filter returns something other than `false` and `null`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = ".amount > 1000"))]
     pub when: Option<String>,
     /// A jq filter whose result is looked up in `cases`.
-    #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = ".region"))]
     pub by: Option<String>,
     /// The destination pipeline for each result of `by`.
@@ -201,6 +196,7 @@ pub struct RouteStage {
 
 /// Pipes events through a program. The program reads one line per event from its standard input, and responds
 /// with one line on its standard output.
+#[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
@@ -211,7 +207,6 @@ pub struct ExecStage {
     #[cfg_attr(feature = "utoipa", schema(example = "score"))]
     pub program: String,
     /// The pipeline to which the responses are published.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "scores"))]
     pub to: Option<String>,
     /// Whether each line wraps the data in an envelope with the event's sequence, time and key. The default

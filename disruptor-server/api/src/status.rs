@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_with::skip_serializing_none;
 
 use crate::alerts::{Alert, HealthStatus};
 #[cfg(feature = "utoipa")]
@@ -40,6 +41,7 @@ pub struct Health {
 }
 
 /// A snapshot of everything that a server observes.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -51,26 +53,22 @@ pub struct Overview {
     /// The served pipelines, including any that can't be opened, and the pipelines of the embedding program.
     pub pipelines: Vec<PipelineStatus>,
     /// The server's memory budget.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<MemoryStatus>,
     /// The disk that holds the data directory, if the operating system reports its size.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<DiskStatus>,
     /// The checks and repairs of all files on this server.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubStatus>,
     /// The role of the request's token: `read`, `write` or `admin`. Absent if the server has no tokens.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<String>,
 }
 
 /// What the scrub, which reads all files in the background, has done since the server started.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct ScrubStatus {
     /// Every file has been found intact at this time or later. Absent until then.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
     pub checked_at: Option<String>,
     /// The events that the last pass couldn't compare with another replica, because none had them or responded.
@@ -78,7 +76,6 @@ pub struct ScrubStatus {
     /// The number of repairs.
     pub repairs: u64,
     /// What was repaired last.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_repair: Option<String>,
 }
 
@@ -94,6 +91,7 @@ pub struct DiskStatus {
 }
 
 /// How much of a server's memory budget is in use.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -105,7 +103,6 @@ pub struct MemoryStatus {
     /// The number of requests, readers, inputs and stages that are waiting for memory.
     pub waiting: u64,
     /// The resident memory of the whole process in bytes, if the operating system reports it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resident: Option<u64>,
 }
 
@@ -143,6 +140,7 @@ impl std::fmt::Display for SourceKind {
 }
 
 /// A pipeline with its definition and state.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -161,11 +159,11 @@ pub struct PipelineDetails {
     pub revision: String,
     /// In the response to a change, whether the definition differs from the previous one. Unlike `revision`,
     /// this covers the values of secrets.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub changed: Option<bool>,
 }
 
 /// The state of a pipeline.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -180,10 +178,8 @@ pub struct PipelineStatus {
     /// The number of committed events, including those that retention has removed.
     pub events: u64,
     /// The disk space of the pipeline's files in bytes, measured every 10 s. Only the overview has this field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bytes: Option<u64>,
     /// The checks and repairs of the pipeline's files on this server. Only the overview has this field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubStatus>,
     /// The stages, upstream first.
     pub stages: Vec<StageStatus>,
@@ -194,14 +190,11 @@ pub struct PipelineStatus {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupStatus>,
     /// Why the pipeline isn't accepting events. Absent while the pipeline accepts events.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// The state of the service whose log this pipeline is. `stages` then lists the service's declared
     /// stages.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceStatus>,
     /// The name of the service whose output events this pipeline holds.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outputs_of: Option<String>,
 }
 
@@ -224,6 +217,7 @@ pub enum PipelineState {
 }
 
 /// The state of a stage.
+#[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
 #[non_exhaustive]
@@ -250,18 +244,14 @@ pub struct StageStatus {
     /// The outcomes of all events before `position`.
     pub counts: StageCounts,
     /// The reason for the last failure.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
     /// The latency of the stage's most recent events in seconds, from publishing until the stage had handled
     /// them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency: Option<f64>,
     /// How long the stage has been handling its current event, in seconds. A high value means it is stuck.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub busy_for: Option<f64>,
     /// For a stage that a service declares: how long its handler takes for one call, in seconds. It is an average
     /// of recent samples.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handler_time: Option<f64>,
 }
 
