@@ -6,11 +6,11 @@ use serde_with::skip_serializing_none;
 /// The state of an agent.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ShownAgent))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = ShownAgent))]
 #[non_exhaustive]
 pub struct AgentStatus {
     /// The agent's name. Workers have a numeric suffix, as in `score_2`.
-    #[cfg_attr(feature = "utoipa", schema(example = "risk"))]
+    #[cfg_attr(feature = "describe", schema(example = "risk"))]
     pub name: String,
     /// Whether it is running.
     pub state: AgentState,
@@ -36,7 +36,7 @@ pub struct AgentStatus {
 
 /// Whether an agent is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ShownState))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = ShownState))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AgentState {

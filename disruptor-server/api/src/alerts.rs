@@ -8,7 +8,7 @@ use serde_with::skip_serializing_none;
 /// An active alert.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Alert {
     /// The severity.
@@ -16,10 +16,10 @@ pub struct Alert {
     /// The kind of problem.
     pub kind: AlertKind,
     /// The affected pipeline. Absent if the alert is about the whole server.
-    #[cfg_attr(feature = "utoipa", schema(example = "orders"))]
+    #[cfg_attr(feature = "describe", schema(example = "orders"))]
     pub pipeline: Option<String>,
     /// The affected stage or input, if any.
-    #[cfg_attr(feature = "utoipa", schema(example = "notify"))]
+    #[cfg_attr(feature = "describe", schema(example = "notify"))]
     pub stage: Option<String>,
     /// The sequence of the stage's current event.
     pub event: Option<u64>,
@@ -27,24 +27,24 @@ pub struct Alert {
     pub events: Option<u64>,
     /// What is wrong.
     #[cfg_attr(
-        feature = "utoipa",
+        feature = "describe",
         schema(example = "notify can't get past event 41: the target refuses connections")
     )]
     pub text: String,
     /// What to do about it.
     #[cfg_attr(
-        feature = "utoipa",
+        feature = "describe",
         schema(example = "Check that the stage's target works. The stage retries, and no event is lost.")
     )]
     pub help: String,
     /// When the server first observed the problem.
-    #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
+    #[cfg_attr(feature = "describe", schema(example = "2026-12-20T21:39:00Z"))]
     pub since: String,
 }
 
 /// The severity of an alert. The most severe sorts first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AlertLevel {
@@ -60,7 +60,7 @@ pub enum AlertLevel {
 
 /// The kind of an alert.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AlertKind {
@@ -121,7 +121,7 @@ pub enum AlertKind {
 
 /// The level of the worst alert.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum HealthStatus {
@@ -150,19 +150,19 @@ impl HealthStatus {
 
 /// Alert thresholds that override the server's for one request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
+#[cfg_attr(feature = "describe", derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct AlertOverrides {
     /// A stage that spends this many seconds on one event is critical.
-    #[cfg_attr(feature = "utoipa", param(required = false, value_type = f64))]
+    #[cfg_attr(feature = "describe", param(required = false, value_type = f64))]
     pub stuck: Option<f64>,
     /// Warn if a stage lags by more than this many events.
-    #[cfg_attr(feature = "utoipa", param(required = false, value_type = i64, minimum = 0))]
+    #[cfg_attr(feature = "describe", param(required = false, value_type = i64, minimum = 0))]
     #[serde(deserialize_with = "int64")]
     pub backlog: Option<u64>,
     /// Warn if a stage's latency exceeds this many seconds.
-    #[cfg_attr(feature = "utoipa", param(required = false, value_type = f64))]
+    #[cfg_attr(feature = "describe", param(required = false, value_type = f64))]
     pub latency: Option<f64>,
 }
 

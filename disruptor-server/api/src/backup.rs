@@ -18,7 +18,7 @@ const MAX_SEQUENCE: i64 = 1 << 60;
 
 /// The pipelines that a server can back up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct BackupSources {
     /// All pipelines, sorted by name.
@@ -30,7 +30,7 @@ pub struct BackupSources {
 
 /// A pipeline that can be backed up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct BackupSource {
     /// The pipeline's name.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// A cluster, as one of its servers sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct ClusterDetails {
     /// The name of the responding server.
@@ -23,7 +23,7 @@ pub struct ClusterDetails {
 
 /// A server of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct MemberDetails {
     /// The server's name.
@@ -48,7 +48,7 @@ pub struct MemberDetails {
 
 /// Whether a server is alive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum MemberState {
@@ -68,7 +68,7 @@ pub enum MemberState {
 
 /// A replicated pipeline, as the responding server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = CopyDetails))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = CopyDetails))]
 #[non_exhaustive]
 pub struct ReplicatedPipeline {
     /// The pipeline's name.
@@ -90,7 +90,7 @@ pub struct ReplicatedPipeline {
     /// The voting servers. Under `quorum`, an event is acknowledged once a majority of the voters has stored
     /// it.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required))]
+    #[cfg_attr(feature = "describe", schema(required))]
     pub voters: Vec<String>,
     /// Why the pipeline isn't accepting events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -102,7 +102,7 @@ pub struct ReplicatedPipeline {
 
 /// The replica of a pipeline on one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = OtherCopy))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = OtherCopy))]
 #[non_exhaustive]
 pub struct Replica {
     /// The server's name.
@@ -117,7 +117,7 @@ pub struct Replica {
 
 /// What a replica does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = CopyRole))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = CopyRole))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ReplicaRole {
@@ -133,18 +133,18 @@ pub enum ReplicaRole {
 
 /// A server to join.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Seed {
     /// The server's address for the other servers: host and port.
-    #[cfg_attr(feature = "utoipa", schema(example = "10.0.0.2:7946"))]
+    #[cfg_attr(feature = "describe", schema(example = "10.0.0.2:7946"))]
     pub seed: String,
 }
 
 /// A request to recover from the loss of a majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct LostServers {
@@ -155,7 +155,7 @@ pub struct LostServers {
 
 /// What a recovery would do.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct RecoveryPlan {
     /// The servers that count as lost. Events that only they have would be dropped.
@@ -171,7 +171,7 @@ pub struct RecoveryPlan {
 
 /// A surviving replica of a pipeline that has no leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct SurvivingReplica {
     /// The pipeline's name.
@@ -186,7 +186,7 @@ pub struct SurvivingReplica {
 
 /// What was recovered after the loss of a majority.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct ClusterRecovery {
     /// The server whose pipeline list was chosen, if the list had no leader.
@@ -197,7 +197,7 @@ pub struct ClusterRecovery {
 
 /// A pipeline that continues from a surviving replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct RecoveredPipeline {
     /// The pipeline's name.

@@ -14,17 +14,16 @@ use crate::units::{ByteSize, Retention};
 /// The definition of a pipeline. A name is enough: `{"name": "orders"}` defines a durable stream.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Definition {
     /// The pipeline's name: 1 to 100 ASCII letters, digits, `-` and `_`.
-    #[cfg_attr(feature = "utoipa", schema(example = "orders", pattern = "^[A-Za-z0-9_-]{1,100}$"))]
+    #[cfg_attr(feature = "describe", schema(example = "orders", pattern = "^[A-Za-z0-9_-]{1,100}$"))]
     pub name: String,
     /// The order of the stages, in the arrow syntax of `disruptor!`. Optional if the pipeline has only one
     /// stage.
-    #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
+    #[cfg_attr(feature = "describe", schema(example = "< journal -> check -> notify >"))]
     pub flow: Option<String>,
     /// The stages by name. The flow can also name the built-in `journal` stage and the server's custom
     /// stages.
@@ -40,7 +39,7 @@ pub struct Definition {
     pub examples: Vec<Example>,
     /// The number of slots in the queue, a power of two. Publishers block once that many events wait to
     /// be written to disk. The default is 8192.
-    #[cfg_attr(feature = "utoipa", schema(example = 8192))]
+    #[cfg_attr(feature = "describe", schema(example = 8192))]
     pub size: Option<usize>,
     /// Whether several clients can publish at the same time. The default is `multi`.
     pub producers: Option<Producers>,
@@ -52,17 +51,16 @@ pub struct Definition {
     pub wait_strategy: Option<WaitStrategy>,
     /// Which events are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`. Events that a stage
     /// hasn't handled yet are also kept. The default is `all`.
-    #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "7 days"))]
+    #[cfg_attr(feature = "describe", schema(value_type = Option<String>, example = "7 days"))]
     pub retention: Option<Retention>,
     /// The maximum size of an event, including its envelope. The default is 1 MiB.
-    #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "1 MiB"))]
+    #[cfg_attr(feature = "describe", schema(value_type = Option<String>, example = "1 MiB"))]
     pub max_event: Option<ByteSize>,
     /// The service that owns this pipeline as its log or its outputs. Only servers set this key, and they
     /// store and replicate it with the definition. A server that doesn't run the service therefore knows not
     /// to write to the pipeline, and a release without services refuses to open the pipeline.
     #[doc(hidden)]
-    #[cfg_attr(feature = "schemars", schemars(skip))]
-    #[cfg_attr(feature = "utoipa", schema(ignore))]
+    #[cfg_attr(feature = "describe", schemars(skip), schema(ignore))]
     pub service: Option<String>,
 }
 
@@ -97,12 +95,11 @@ impl Definition {
 /// A test case: events and the expected results of the stages.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 pub struct Example {
     /// What the example shows.
-    #[cfg_attr(feature = "utoipa", schema(example = "an order without a quantity is rejected"))]
+    #[cfg_attr(feature = "describe", schema(example = "an order without a quantity is rejected"))]
     pub name: Option<String>,
     /// The data of the events to publish, in order.
     pub given: Vec<Value>,
@@ -117,7 +114,7 @@ pub struct Example {
 
 /// Defaults for all pipelines in a file. Each definition can override them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct Defaults {
@@ -139,8 +136,7 @@ pub struct Defaults {
 
 /// Whether several clients can publish at the same time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Producers {
     /// Any number of clients publish at the same time.
@@ -153,8 +149,7 @@ pub enum Producers {
 
 /// When an event is acknowledged in a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Consistency {
     /// An event is acknowledged once it is on disk. There are no replicas.
@@ -169,8 +164,7 @@ pub enum Consistency {
 
 /// How a thread waits while it has nothing to do. `docs/library/waits.md` compares them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum WaitStrategy {
@@ -192,7 +186,7 @@ pub enum WaitStrategy {
 
 /// Whether a definition is valid.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Validity {
     /// Whether a pipeline can be created from the definition.

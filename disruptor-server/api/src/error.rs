@@ -160,28 +160,28 @@ impl Code {
 /// Why a request failed: problem details as in RFC 9457.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = FailureDetails))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = FailureDetails))]
 #[non_exhaustive]
 pub struct Refusal {
     /// The HTTP status.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required, example = 404))]
+    #[cfg_attr(feature = "describe", schema(required, example = 404))]
     pub status: u16,
     /// The kind of the error, for programs. `docs/reference/http.md` lists the codes; newer servers may have
     /// more.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required, value_type = String))]
+    #[cfg_attr(feature = "describe", schema(required, value_type = String))]
     pub code: Code,
     /// The reason phrase of the status.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required, example = "Not Found"))]
+    #[cfg_attr(feature = "describe", schema(required, example = "Not Found"))]
     pub title: String,
     /// What went wrong.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required, example = "there is no pipeline `oders`"))]
+    #[cfg_attr(feature = "describe", schema(required, example = "there is no pipeline `oders`"))]
     pub detail: String,
     /// What to do about it.
-    #[cfg_attr(feature = "utoipa", schema(example = "create it with POST /api/v1/disruptor"))]
+    #[cfg_attr(feature = "describe", schema(example = "create it with POST /api/v1/disruptor"))]
     pub help: Option<String>,
     /// The first sequence that the pipeline still has, if older events were requested.
     pub first: Option<i64>,
@@ -205,20 +205,20 @@ pub struct Refusal {
 /// `FILE:LINE:COLUMN: text`, with the hint on the next line.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Problem {
     /// The kind of the error, for programs. `docs/reference/http.md` lists the codes; newer servers may have
     /// more.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required, value_type = String))]
+    #[cfg_attr(feature = "describe", schema(required, value_type = String))]
     pub code: Code,
     /// What is wrong.
     #[serde(default)]
-    #[cfg_attr(feature = "utoipa", schema(required, example = "there is no key `retenton`"))]
+    #[cfg_attr(feature = "describe", schema(required, example = "there is no key `retenton`"))]
     pub text: String,
     /// How to correct it.
-    #[cfg_attr(feature = "utoipa", schema(example = "write `retention`"))]
+    #[cfg_attr(feature = "describe", schema(example = "write `retention`"))]
     pub help: Option<String>,
     /// The file, if the text came from one.
     // Boxed, so that a `Result` that contains a problem stays under clippy's limit of 128 bytes.
@@ -228,7 +228,7 @@ pub struct Problem {
     /// The column, counted from 1 in characters.
     pub column: Option<u32>,
     /// The location as a JSON pointer, such as `/stages/check/filter`.
-    #[cfg_attr(feature = "utoipa", schema(example = "/retenton"))]
+    #[cfg_attr(feature = "describe", schema(example = "/retenton"))]
     pub pointer: Option<String>,
     /// The byte offset of the error within the value.
     #[serde(skip)]

@@ -11,15 +11,15 @@ use serde_with::skip_serializing_none;
 /// The acknowledgement that all events of a request are on disk.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Published {
     /// The sequence of the request's last event. For an empty array, the sequence of the pipeline's last
     /// event.
-    #[cfg_attr(feature = "utoipa", schema(example = 41))]
+    #[cfg_attr(feature = "describe", schema(example = 41))]
     pub sequence: i64,
     /// The number of events in the request.
-    #[cfg_attr(feature = "utoipa", schema(example = 1))]
+    #[cfg_attr(feature = "describe", schema(example = 1))]
     pub events: u64,
     /// True if an earlier request with the same `Idempotency-Key` had already stored the events.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -37,7 +37,7 @@ pub struct Published {
 
 /// What a stage did with an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = StageOutcome))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = StageOutcome))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Outcome {
@@ -59,15 +59,15 @@ pub enum Outcome {
 /// An event with its sequence and metadata.
 #[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = ReadEvent, bound = ""))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = ReadEvent, bound = ""))]
 #[non_exhaustive]
 pub struct Event<T = Value> {
     /// Its position in the stream.
-    #[cfg_attr(feature = "utoipa", schema(example = 41))]
+    #[cfg_attr(feature = "describe", schema(example = 41))]
     pub sequence: i64,
     /// When it was published.
     #[serde(with = "time")]
-    #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
+    #[cfg_attr(feature = "describe", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
     pub time: SystemTime,
     /// The entity that the event is about, such as an account.
     pub key: Option<String>,
@@ -91,20 +91,20 @@ pub struct Event<T = Value> {
     /// In a consumer group, the number of this delivery. The first delivery has the number 1.
     pub attempt: Option<u32>,
     /// What was published: JSON, other text as a string, or other bytes as `{"base64": "…"}`.
-    #[cfg_attr(feature = "utoipa", schema(value_type = Value))]
+    #[cfg_attr(feature = "describe", schema(value_type = Value))]
     pub data: T,
 }
 
 /// Some of the events of a pipeline, and the position of the next page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(bound = ""))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(bound = ""))]
 #[non_exhaustive]
 pub struct EventPage<T = Value> {
     /// The events, in order.
-    #[cfg_attr(feature = "utoipa", schema(value_type = Vec<Event>))]
+    #[cfg_attr(feature = "describe", schema(value_type = Vec<Event>))]
     pub events: Vec<Event<T>>,
     /// The value of `from` for the next page.
-    #[cfg_attr(feature = "utoipa", schema(example = 42))]
+    #[cfg_attr(feature = "describe", schema(example = 42))]
     pub next: i64,
     /// Whether the page ended before the last available event. The next page can still be empty.
     pub more: bool,
@@ -113,7 +113,7 @@ pub struct EventPage<T = Value> {
 /// An event that a stage failed to handle, even after retries.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(as = Dead))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(as = Dead))]
 #[non_exhaustive]
 pub struct DeadLetter {
     /// The dead letter's number.
@@ -124,7 +124,7 @@ pub struct DeadLetter {
     pub reason: String,
     /// When the event was dead-lettered.
     #[serde(with = "time")]
-    #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
+    #[cfg_attr(feature = "describe", schema(value_type = String, example = "2026-12-20T21:39:00.123456789Z"))]
     pub time: SystemTime,
     /// The sequence that the event got when it was resent. After a retry in its group, this is its own
     /// sequence.
@@ -133,7 +133,7 @@ pub struct DeadLetter {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dismissed: bool,
     /// The event, with its data as it was published.
-    #[cfg_attr(feature = "utoipa", schema(value_type = Event))]
+    #[cfg_attr(feature = "describe", schema(value_type = Event))]
     pub event: Event<Box<RawValue>>,
 }
 

@@ -14,15 +14,15 @@ use crate::units::TimeSpan;
 /// The settings of a consumer group.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct GroupSettings {
     /// How long a worker has to acknowledge an event. The default is 30 s.
-    #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>, example = "30 s"))]
+    #[cfg_attr(feature = "describe", schema(value_type = Option<String>, example = "30 s"))]
     pub ack_wait: Option<TimeSpan>,
     /// How often an event may fail before it becomes a dead letter. The default is 5.
-    #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 1_000_000_000))]
+    #[cfg_attr(feature = "describe", schema(minimum = 1, maximum = 1_000_000_000))]
     pub attempts: Option<u32>,
     /// Where a new group begins. The default is the first event. An existing group ignores this setting.
     pub start: Option<GroupStart>,
@@ -30,7 +30,7 @@ pub struct GroupSettings {
     pub after: Option<String>,
     /// The maximum number of events that are with workers, are waiting for a retry, or are queued behind an
     /// event with the same key. The default is 10,000.
-    #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 100_000))]
+    #[cfg_attr(feature = "describe", schema(minimum = 1, maximum = 100_000))]
     pub max_pending: Option<u32>,
 }
 
@@ -102,10 +102,10 @@ impl<'de> Deserialize<'de> for GroupStart {
     }
 }
 
-#[cfg(feature = "utoipa")]
+#[cfg(feature = "describe")]
 impl utoipa::ToSchema for GroupStart {}
 
-#[cfg(feature = "utoipa")]
+#[cfg(feature = "describe")]
 impl utoipa::PartialSchema for GroupStart {
     fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
         use utoipa::openapi::{ObjectBuilder, OneOfBuilder, Schema, Type};
@@ -119,13 +119,13 @@ impl utoipa::PartialSchema for GroupStart {
 /// The settings and the state of a consumer group. The counts survive restarts.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct GroupStatus {
     /// The group's name.
     pub name: String,
     /// How long a worker has to acknowledge an event.
-    #[cfg_attr(feature = "utoipa", schema(value_type = String, example = "30 s"))]
+    #[cfg_attr(feature = "describe", schema(value_type = String, example = "30 s"))]
     pub ack_wait: TimeSpan,
     /// How often an event may fail before it becomes a dead letter.
     pub attempts: u32,
@@ -181,7 +181,7 @@ impl GroupStatus {
 
 /// The consumer groups of a pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct GroupList {
     /// The groups, ordered by name.
@@ -190,11 +190,11 @@ pub struct GroupList {
 
 /// The events that a worker has pulled.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema), schema(bound = ""))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema), schema(bound = ""))]
 #[non_exhaustive]
 pub struct Pulled<T = Value> {
     /// The events. Events with the same key are in order.
-    #[cfg_attr(feature = "utoipa", schema(value_type = Vec<Event>))]
+    #[cfg_attr(feature = "describe", schema(value_type = Vec<Event>))]
     pub events: Vec<Event<T>>,
     /// The number that identifies this pull. Send it back with the acknowledgement.
     pub lease: u64,
@@ -213,7 +213,7 @@ macro_rules! report {
     ($(#[$meta:meta])* $name:ident { $($(#[$field_meta:meta])* $field:ident: $type:ty,)* }) => {
         $(#[$meta])*
         #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-        #[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+        #[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
         #[serde(deny_unknown_fields)]
         #[non_exhaustive]
         pub struct $name {
@@ -221,12 +221,12 @@ macro_rules! report {
             pub sequences: Vec<i64>,
             /// The `lease` of the pull. It keeps a late worker from releasing an event that another worker
             /// has, and from finishing another event with the same sequence after a restore.
-            #[cfg_attr(feature = "utoipa", schema(format = "uint64"))]
+            #[cfg_attr(feature = "describe", schema(format = "uint64"))]
             pub lease: u64,
             $(
                 $(#[$field_meta])*
                 #[serde(default, skip_serializing_if = "Option::is_none")]
-                #[cfg_attr(feature = "utoipa", schema(value_type = Option<String>))]
+                #[cfg_attr(feature = "describe", schema(value_type = Option<String>))]
                 pub $field: Option<$type>,
             )*
         }
@@ -267,7 +267,7 @@ report! {
 
 /// The response to a worker's acknowledgement, extension, return or rejection.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Accepted {
     /// The number of events that the request changed.
@@ -278,7 +278,7 @@ pub struct Accepted {
 
 /// Moves a group to an earlier or a later event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Rewind {

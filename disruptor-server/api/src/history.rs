@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 /// How far back a history goes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Span {
@@ -20,13 +20,13 @@ pub enum Span {
 /// The history of a pipeline. Each list has one value per time step, oldest first. A value is `null` if there
 /// is no data, as before the server started. A latency is also `null` if no event was handled.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct PipelineHistory {
     /// The pipeline's name.
     pub pipeline: String,
     /// When the first step begins.
-    #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
+    #[cfg_attr(feature = "describe", schema(example = "2026-12-20T21:39:00Z"))]
     pub start: String,
     /// The length of a step, in seconds.
     pub step: u64,
@@ -38,7 +38,7 @@ pub struct PipelineHistory {
 
 /// The history of a stage.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct StageHistory {
     /// The stage's name.
@@ -57,11 +57,11 @@ pub struct StageHistory {
 
 /// The history of all pipelines. Each list has one value per time step, as in the history of one pipeline.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct ServerHistory {
     /// When the first step begins.
-    #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
+    #[cfg_attr(feature = "describe", schema(example = "2026-12-20T21:39:00Z"))]
     pub start: String,
     /// The length of a step, in seconds.
     pub step: u64,
@@ -71,7 +71,7 @@ pub struct ServerHistory {
 
 /// The history of a pipeline, aggregated over its stages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct PipelineSummary {
     /// The pipeline's name.

@@ -10,8 +10,7 @@ use crate::defaults::with_defaults;
 
 /// A source from which a pipeline reads events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum InputDefinition {
@@ -37,8 +36,7 @@ impl InputDefinition {
 
 /// The format of an input: how it is split into events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Form {
@@ -54,8 +52,7 @@ pub enum Form {
 /// How to read CSV.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct CsvOptions {
@@ -71,8 +68,7 @@ pub struct CsvOptions {
 
 /// The character before the fraction of a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum DecimalMark {
@@ -84,8 +80,7 @@ pub enum DecimalMark {
 
 /// The JSON type of a column's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ColumnType {
@@ -99,18 +94,17 @@ pub enum ColumnType {
 
 /// Listens on a TCP port, and reads one event per line from any client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TcpInput {
     /// The address and port to listen on. Any address but loopback must be listed in `allow.listen`.
-    #[cfg_attr(feature = "utoipa", schema(example = "127.0.0.1:9400"))]
+    #[cfg_attr(feature = "describe", schema(example = "127.0.0.1:9400"))]
     pub bind: String,
     /// Whether to acknowledge each event with a line. The line has the event's sequence once the event is on
     /// disk, or an error. The default is false.
     #[serde(rename = "acks", default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "utoipa", schema(default = false))]
+    #[cfg_attr(feature = "describe", schema(default = false))]
     pub answers: bool,
     /// The format of the events. The default is `json`.
     #[serde(rename = "format", default, skip_serializing_if = "is_default")]
@@ -120,7 +114,7 @@ pub struct TcpInput {
     pub csv: CsvOptions,
     /// The maximum number of concurrent connections. The default is 100.
     #[serde(default = "hundred")]
-    #[cfg_attr(feature = "utoipa", schema(minimum = 1, maximum = 10000, default = 100))]
+    #[cfg_attr(feature = "describe", schema(minimum = 1, maximum = 10000, default = 100))]
     pub connections: u32,
 }
 
@@ -136,14 +130,13 @@ impl TcpInput {
 /// restarts.
 #[skip_serializing_none]
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct FileInput {
     /// The path. The file name may contain the wildcards `*` and `?`. Compressed files (gzip, zstd) are read,
     /// too.
-    #[cfg_attr(feature = "utoipa", schema(example = "/var/log/gateway/orders.ndjson"))]
+    #[cfg_attr(feature = "describe", schema(example = "/var/log/gateway/orders.ndjson"))]
     pub path: String,
     /// The format of the events. The default is `csv` for `.csv` and `.tsv` files, and otherwise `json`.
     #[serde(rename = "format")]
@@ -154,7 +147,7 @@ pub struct FileInput {
     /// Whether to skip invalid lines. If false, the input waits at an invalid line until it is corrected. The
     /// default is false.
     #[serde(rename = "skip_errors", default, skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "utoipa", schema(default = false))]
+    #[cfg_attr(feature = "describe", schema(default = false))]
     pub skip_mistakes: bool,
 }
 
@@ -168,8 +161,7 @@ impl FileInput {
 
 /// Reads the standard input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(deny_unknown_fields, default)]
 #[non_exhaustive]
 pub struct StdinInput {
@@ -182,14 +174,14 @@ pub struct StdinInput {
     /// Whether to skip invalid lines. If false, the input stops at the first invalid line. The default is
     /// false.
     #[serde(rename = "skip_errors", skip_serializing_if = "std::ops::Not::not")]
-    #[cfg_attr(feature = "utoipa", schema(default = false))]
+    #[cfg_attr(feature = "describe", schema(default = false))]
     pub skip_mistakes: bool,
 }
 
 /// The state of an input.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct InputStatus {
     /// The input's name.
@@ -214,8 +206,7 @@ pub struct InputStatus {
 
 /// Whether an input is reading events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema, utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum InputState {

@@ -13,7 +13,7 @@ thread_local! {
 
 /// A string that is never shown: it prints and serializes as `***`.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
-#[cfg_attr(feature = "schemars", derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "describe", derive(schemars::JsonSchema))]
 pub struct Secret(String);
 
 impl Secret {

@@ -27,7 +27,7 @@ impl<T> Reply<T> {
 /// The state of a service on one server.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceStatus {
@@ -38,14 +38,14 @@ pub struct ServiceStatus {
     /// Every log entry below this sequence is committed.
     pub committed: i64,
     /// The name of the pipeline that receives the service's output events.
-    #[cfg_attr(feature = "utoipa", schema(example = "ledger-outputs"))]
+    #[cfg_attr(feature = "describe", schema(example = "ledger-outputs"))]
     pub outputs: String,
     /// The version of the service's behaviour that the log has switched to.
     pub version: u32,
     /// The highest version that this server's program implements.
     pub build_version: u32,
     /// Identifies this server's program.
-    #[cfg_attr(feature = "utoipa", schema(example = "3fa9c1d2"))]
+    #[cfg_attr(feature = "describe", schema(example = "3fa9c1d2"))]
     pub build: String,
     /// The build of each voter, also of absent ones, as the leader has recorded it. Absent unless the service
     /// is replicated and runs on this server.
@@ -90,7 +90,7 @@ pub struct ServiceStatus {
 /// The build that a voter of a service runs.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceBuild {
@@ -104,7 +104,7 @@ pub struct ServiceBuild {
 
 /// The progress of a service's stage with an effect.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceEffect {
@@ -119,14 +119,14 @@ pub struct ServiceEffect {
 /// A channel from a service to another one. Only the sender's leader knows of a problem.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceChannel {
     /// The receiver's name in the sender's declaration.
     pub target: String,
     /// `running`; `waiting` while the receiver takes no messages; or `halted`, until an operator resumes it.
-    #[cfg_attr(feature = "utoipa", schema(example = "running"))]
+    #[cfg_attr(feature = "describe", schema(example = "running"))]
     pub state: String,
     /// The number of messages since the start of the sender's log.
     pub sent: u64,
@@ -143,7 +143,7 @@ pub struct ServiceChannel {
 /// Something that has gone wrong without stopping a service, such as a timer that nothing handled.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceWarning {
@@ -157,7 +157,7 @@ pub struct ServiceWarning {
 
 /// What a service is doing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ServicePhase {
@@ -186,7 +186,7 @@ impl fmt::Display for ServicePhase {
 
 /// The progress of a recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct Recovery {
@@ -200,7 +200,7 @@ pub struct Recovery {
 
 /// A snapshot of a service's state.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceSnapshot {
@@ -209,7 +209,7 @@ pub struct ServiceSnapshot {
     /// The size of the snapshot.
     pub bytes: u64,
     /// The time of the last log entry that the snapshot includes.
-    #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
+    #[cfg_attr(feature = "describe", schema(example = "2026-12-20T21:39:00Z"))]
     pub time: String,
     /// The longest time that a stage paused to clone its state, in seconds. It is 0 for a loaded snapshot.
     pub pause: f64,
@@ -218,14 +218,14 @@ pub struct ServiceSnapshot {
 /// Why a service has stopped, and how to get it running again.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct ServiceFailure {
     /// The kind of failure: `input`, `timer`, `effect`, `diverged`, `unverified`, `snapshot`,
     /// `outputs_behind`, `log_behind`, `settings`, `version`, `storage` or `crash`. Newer servers may add
     /// kinds.
-    #[cfg_attr(feature = "utoipa", schema(example = "input"))]
+    #[cfg_attr(feature = "describe", schema(example = "input"))]
     pub kind: String,
     /// The stage that failed, if the failure concerns one stage.
     pub stage: Option<String>,
@@ -239,33 +239,33 @@ pub struct ServiceFailure {
 
 /// Names one entry of a service's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct AtSequence {
     /// The sequence that the service's failure names.
-    #[cfg_attr(feature = "utoipa", schema(example = 41, minimum = 0))]
+    #[cfg_attr(feature = "describe", schema(example = 41, minimum = 0))]
     pub sequence: i64,
 }
 
 /// Asks a service to resume a halted channel.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct ResumeChannel {
     /// The channel's target.
-    #[cfg_attr(feature = "utoipa", schema(example = "wallet"))]
+    #[cfg_attr(feature = "describe", schema(example = "wallet"))]
     pub target: String,
 }
 
 /// Asks a service to switch to another version of its behaviour.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct Upgrade {
     /// The new version.
-    #[cfg_attr(feature = "utoipa", schema(example = 2))]
+    #[cfg_attr(feature = "describe", schema(example = 2))]
     pub version: u32,
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use serde_with::skip_serializing_none;
 
 use crate::alerts::{Alert, HealthStatus};
-#[cfg(feature = "utoipa")]
+#[cfg(feature = "describe")]
 use crate::definition::Definition;
 use crate::groups::GroupStatus;
 use crate::inputs::InputStatus;
@@ -15,20 +15,20 @@ use crate::services::ServiceStatus;
 
 /// The versions of the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Version {
     /// The version of the server software.
-    #[cfg_attr(feature = "utoipa", schema(example = "0.1.0"))]
+    #[cfg_attr(feature = "describe", schema(example = "0.1.0"))]
     pub version: String,
     /// The version of the API.
-    #[cfg_attr(feature = "utoipa", schema(example = "v1"))]
+    #[cfg_attr(feature = "describe", schema(example = "v1"))]
     pub api: String,
 }
 
 /// The health of the server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Health {
     /// Whether all pipelines accept events.
@@ -43,7 +43,7 @@ pub struct Health {
 /// A snapshot of everything that a server observes.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Overview {
     /// The level of the worst alert.
@@ -65,11 +65,11 @@ pub struct Overview {
 /// What the scrub, which reads all files in the background, has done since the server started.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct ScrubStatus {
     /// Every file has been found intact at this time or later. Absent until then.
-    #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
+    #[cfg_attr(feature = "describe", schema(example = "2026-12-20T21:39:00Z"))]
     pub checked_at: Option<String>,
     /// The events that the last pass couldn't compare with another replica, because none had them or responded.
     pub uncompared_events: u64,
@@ -81,7 +81,7 @@ pub struct ScrubStatus {
 
 /// The size and the free space of a disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct DiskStatus {
     /// The size of the disk in bytes.
@@ -93,7 +93,7 @@ pub struct DiskStatus {
 /// How much of a server's memory budget is in use.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct MemoryStatus {
     /// The size of the budget in bytes.
@@ -108,7 +108,7 @@ pub struct MemoryStatus {
 
 /// What runs a pipeline.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum SourceKind {
@@ -142,11 +142,11 @@ impl std::fmt::Display for SourceKind {
 /// A pipeline with its definition and state.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct PipelineDetails {
     /// The definition, which may have keys that this version doesn't know. Secrets in it are `***`.
-    #[cfg_attr(feature = "utoipa", schema(value_type = Definition))]
+    #[cfg_attr(feature = "describe", schema(value_type = Definition))]
     pub definition: Value,
     /// The state.
     pub status: PipelineStatus,
@@ -165,7 +165,7 @@ pub struct PipelineDetails {
 /// The state of a pipeline.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct PipelineStatus {
     /// The pipeline's name.
@@ -200,7 +200,7 @@ pub struct PipelineStatus {
 
 /// Whether a pipeline accepts events and handles them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PipelineState {
@@ -219,7 +219,7 @@ pub enum PipelineState {
 /// The state of a stage.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct StageStatus {
     /// The stage's name.
@@ -258,7 +258,7 @@ pub struct StageStatus {
 /// The outcomes of the events before a stage's position. The counts survive restarts, and add up to the
 /// position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[serde(default)]
 #[non_exhaustive]
 pub struct StageCounts {

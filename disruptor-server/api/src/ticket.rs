@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 
 /// A short-lived credential with which a browser reads the events of one pipeline, or uses one service.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 #[non_exhaustive]
 pub struct Ticket {
     /// The value of the query parameter `ticket`. It needs no escaping in a URL.
     pub ticket: String,
     /// The time after which the ticket opens no more connections. Open connections continue.
-    #[cfg_attr(feature = "utoipa", schema(example = "2026-12-20T21:39:00Z"))]
+    #[cfg_attr(feature = "describe", schema(example = "2026-12-20T21:39:00Z"))]
     pub expires: String,
 }
 

@@ -6,12 +6,12 @@ use serde::{Deserialize, Serialize};
 
 /// The stages of a pipeline and their order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 pub struct Topology {
     /// The pipeline's name.
     pub name: String,
     /// The order of the stages, in the arrow syntax of `disruptor!`.
-    #[cfg_attr(feature = "utoipa", schema(example = "< journal -> check -> notify >"))]
+    #[cfg_attr(feature = "describe", schema(example = "< journal -> check -> notify >"))]
     pub flow: String,
     /// The stages, upstream first.
     pub stages: Vec<TopologyStage>,
@@ -25,7 +25,7 @@ pub struct Topology {
 
 /// A stage and its dependencies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "utoipa", derive(utoipa::ToSchema))]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
 pub struct TopologyStage {
     /// The stage's name.
     pub name: String,
