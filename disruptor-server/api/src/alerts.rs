@@ -155,14 +155,14 @@ impl HealthStatus {
 #[non_exhaustive]
 pub struct AlertOverrides {
     /// A stage that spends this many seconds on one event is critical.
-    #[cfg_attr(feature = "describe", param(required = false, value_type = f64))]
+    #[cfg_attr(feature = "describe", param(value_type = f64))]
     pub stuck: Option<f64>,
     /// Warn if a stage lags by more than this many events.
-    #[cfg_attr(feature = "describe", param(required = false, value_type = i64, minimum = 0))]
+    #[cfg_attr(feature = "describe", param(value_type = i64, minimum = 0))]
     #[serde(deserialize_with = "int64")]
     pub backlog: Option<u64>,
     /// Warn if a stage's latency exceeds this many seconds.
-    #[cfg_attr(feature = "describe", param(required = false, value_type = f64))]
+    #[cfg_attr(feature = "describe", param(value_type = f64))]
     pub latency: Option<f64>,
 }
 

@@ -11,7 +11,7 @@ use disruptor_engine::{AgentState, AgentStatus, ControlError};
 use super::Shared;
 use super::blocking::blocking;
 use super::extract::Path;
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 
 /// Converts an agent's status into the API's type. Durations become seconds, and `latency` is the median.
 fn status(agent: AgentStatus) -> api::AgentStatus {
@@ -40,10 +40,7 @@ fn status(agent: AgentStatus) -> api::AgentStatus {
     get,
     path = "/api/v1/agents",
     tag = "agents",
-    responses(
-        (status = 200, description = "The agents, in their order", body = Vec<api::AgentStatus>),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The agents, in their order", body = Vec<api::AgentStatus>)),
 )]
 pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
     let agents = app.observer.embedded().agents().into_iter();
@@ -57,11 +54,7 @@ pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
     post,
     path = "/api/v1/agents/{agent}/restart",
     tag = "agents",
-    params(("agent" = String, Path, description = "The name of the agent")),
-    responses(
-        (status = 202, description = "The agent will be restarted"),
-        OtherResponses,
-    ),
+    responses((status = 202, description = "The agent will be restarted")),
 )]
 pub(super) async fn restart_agent(
     State(app): State<Shared>,

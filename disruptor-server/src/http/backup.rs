@@ -30,7 +30,7 @@ use super::extract::{Count, Path, Query};
 use super::forward::Leader;
 use super::lookup::{find, find_as_leader};
 use super::manage::details_after_change;
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use crate::backup::export::{self, ChannelPause, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;
@@ -57,7 +57,7 @@ struct BackupRecords(Vec<u8>);
     get,
     path = "/api/v1/backup",
     tag = "backups",
-    responses((status = 200, description = "The pipelines", body = BackupSources), OtherResponses),
+    responses((status = 200, description = "The pipelines", body = BackupSources)),
 )]
 pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response, ApiError> {
     app.pipelines.wait_while_opening().await;
@@ -126,10 +126,8 @@ fn targets_by_pipeline(
     get,
     path = "/api/v1/backup/{pipeline}/state",
     tag = "backups",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
     responses(
         (status = 200, description = "The records", content((BackupRecords = "application/octet-stream"))),
-        OtherResponses,
     ),
 )]
 pub(super) async fn export_state(
@@ -146,10 +144,9 @@ pub(super) async fn export_state(
 #[into_params(parameter_in = Query)]
 pub(super) struct EndQuery {
     /// Pause the channels for up to 2 seconds.
-    #[param(required = false)]
     hold: bool,
     /// End that pause, and report whether it has lasted since the log ended at this sequence.
-    #[param(required = false, value_type = i64, minimum = 0)]
+    #[param(value_type = i64, minimum = 0)]
     held_from: Option<Count>,
 }
 
@@ -158,10 +155,9 @@ pub(super) struct EndQuery {
     get,
     path = "/api/v1/backup/{pipeline}/end",
     tag = "backups",
-    params(("pipeline" = String, Path, description = "The name of the pipeline"), EndQuery),
+    params(EndQuery),
     responses(
         (status = 200, description = "The records", content((BackupRecords = "application/octet-stream"))),
-        OtherResponses,
     ),
 )]
 pub(super) async fn export_end(
@@ -184,16 +180,15 @@ pub(super) async fn export_end(
 #[into_params(parameter_in = Query)]
 pub(super) struct ExportQuery {
     /// Export the dead letters instead of the events.
-    #[param(required = false)]
     dead: bool,
     /// The sequence of the last event that the client has.
-    #[param(required = false, value_type = i64, minimum = 0)]
+    #[param(value_type = i64, minimum = 0)]
     last: Option<Count>,
     /// The CRC-32C of that event. If the checksum differs, the export starts at the oldest retained event.
-    #[param(required = false, value_type = i64, minimum = 0)]
+    #[param(value_type = i64, minimum = 0)]
     checksum: Option<Count>,
     /// The sequence before which the export ends. By default, all committed events are exported.
-    #[param(required = false, value_type = i64, minimum = 0)]
+    #[param(value_type = i64, minimum = 0)]
     to: Option<Count>,
 }
 
@@ -202,10 +197,9 @@ pub(super) struct ExportQuery {
     get,
     path = "/api/v1/backup/{pipeline}/events",
     tag = "backups",
-    params(("pipeline" = String, Path, description = "The name of the pipeline"), ExportQuery),
+    params(ExportQuery),
     responses(
         (status = 200, description = "The records", content((BackupRecords = "application/octet-stream"))),
-        OtherResponses,
     ),
 )]
 pub(super) async fn export_events(
@@ -408,13 +402,10 @@ fn identity_bounds(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
 #[into_params(parameter_in = Query)]
 pub(super) struct RestoreQuery {
     /// Restore a replicated pipeline as a local pipeline.
-    #[param(required = false)]
     local: bool,
     /// Keep the stages stopped until an operator starts them.
-    #[param(required = false)]
     stopped: bool,
     /// Only check that the pipeline can be restored. The body needs only its first two records.
-    #[param(required = false)]
     check: bool,
 }
 
@@ -425,13 +416,12 @@ pub(super) struct RestoreQuery {
     put,
     path = "/api/v1/backup/{pipeline}",
     tag = "backups",
-    params(("pipeline" = String, Path, description = "The name of the pipeline"), RestoreQuery),
+    params(RestoreQuery),
     request_body(content = BackupRecords, content_type = "application/octet-stream"),
     responses(
         (status = 201, description = "The pipeline was restored", body = PipelineDetails),
         (status = 204, description = "With `check`: the pipeline can be restored"),
         (status = 409, description = "The pipeline exists", content((ApiError = "application/problem+json"))),
-        OtherResponses,
     ),
 )]
 pub(super) async fn restore_pipeline(

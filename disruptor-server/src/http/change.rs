@@ -13,7 +13,7 @@ use super::blocking::blocking;
 use super::extract::{Path, Payload, Query};
 use super::lookup::find;
 use super::manage::{STOP_TIMEOUT, details_after_change, read_definition, revision};
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use crate::pipelines::{Original, Refusal};
 use crate::util::lock;
 
@@ -26,15 +26,12 @@ pub(super) struct ChangeQuery {
     /// The `revision` of the definition that you edited. If the pipeline has another revision, the response is
     /// 412. With this parameter, a secret that is `***` keeps its value, unless its stage's URL has
     /// changed.
-    #[param(required = false)]
     revision: Option<String>,
     /// Make the change even if it drops a backlog, filters it in another way, repeats events, halts a group,
     /// or shortens the retention of stored events.
-    #[param(required = false)]
     force: bool,
     /// Change nothing. The response is 409 if the change needs `force`, removes a stage, or shortens the
     /// retention.
-    #[param(required = false)]
     dry_run: bool,
 }
 
@@ -48,7 +45,7 @@ pub(super) struct ChangeQuery {
     put,
     path = "/api/v1/disruptor/{pipeline}",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline"), ChangeQuery),
+    params(ChangeQuery),
     request_body(content = Definition, example = json!({"name": "orders", "retention": "7 days"})),
     responses(
         (status = 200, description = "It has this definition", body = PipelineDetails),
@@ -70,7 +67,6 @@ pub(super) struct ChangeQuery {
             body = ApiError,
             content_type = "application/problem+json",
         ),
-        OtherResponses,
     ),
 )]
 pub(super) async fn change(

@@ -19,7 +19,7 @@ use super::Shared;
 use super::access::Access;
 use super::blocking::blocking;
 use super::extract::{Path, Payload, Query};
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use crate::app::App;
 use crate::cluster::Cluster;
 
@@ -138,7 +138,6 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, ApiError> {
     tag = "cluster",
     responses(
         (status = 200, description = "The cluster's servers and replicated pipelines", body = ClusterDetails),
-        OtherResponses,
     ),
 )]
 pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
@@ -152,11 +151,7 @@ pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Re
     post,
     path = "/api/v1/cluster/pipelines/{pipeline}/promote",
     tag = "cluster",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
-    responses(
-        (status = 200, description = "It leads", body = ClusterDetails),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "It leads", body = ClusterDetails)),
 )]
 pub(super) async fn promote(
     State(app): State<Shared>,
@@ -175,11 +170,7 @@ pub(super) async fn promote(
     post,
     path = "/api/v1/cluster/pipelines/{pipeline}/resolve",
     tag = "cluster",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
-    responses(
-        (status = 200, description = "It takes events again", body = ClusterDetails),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "It takes events again", body = ClusterDetails)),
 )]
 pub(super) async fn resolve(
     State(app): State<Shared>,
@@ -219,10 +210,7 @@ async fn run_command(
     path = "/api/v1/cluster/join",
     tag = "cluster",
     request_body(content = Seed),
-    responses(
-        (status = 200, description = "This server has joined the cluster", body = ClusterDetails),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "This server has joined the cluster", body = ClusterDetails)),
 )]
 pub(super) async fn join(
     State(app): State<Shared>,
@@ -247,10 +235,7 @@ pub(super) async fn join(
     post,
     path = "/api/v1/cluster/leave",
     tag = "cluster",
-    responses(
-        (status = 200, description = "This server has left the cluster", body = ClusterDetails),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "This server has left the cluster", body = ClusterDetails)),
 )]
 pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;
@@ -270,11 +255,7 @@ pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<R
     delete,
     path = "/api/v1/cluster/members/{node}",
     tag = "cluster",
-    params(("node" = String, Path, description = "The name of the server")),
-    responses(
-        (status = 200, description = "The server no longer votes", body = ClusterDetails),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The server no longer votes", body = ClusterDetails)),
 )]
 pub(super) async fn remove_member(
     State(app): State<Shared>,
@@ -298,7 +279,6 @@ pub(super) async fn remove_member(
 #[into_params(parameter_in = Query)]
 pub(super) struct PlanQuery {
     /// Their names, separated by commas. The default is those that have been silent for 10 s.
-    #[param(required = false)]
     lost: Option<String>,
 }
 
@@ -312,7 +292,6 @@ pub(super) struct PlanQuery {
     params(PlanQuery),
     responses(
         (status = 200, description = "The lost servers, and what each survivor has", body = RecoveryPlan),
-        OtherResponses,
     ),
 )]
 pub(super) async fn plan_recovery(
@@ -360,10 +339,7 @@ fn is_pipeline_list(name: &str) -> bool {
     path = "/api/v1/cluster/recover",
     tag = "cluster",
     request_body(content = Option<LostServers>, content_type = "application/json"),
-    responses(
-        (status = 200, description = "What was recovered", body = ClusterRecovery),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "What was recovered", body = ClusterRecovery)),
 )]
 pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, ApiError> {
     let cluster = cluster(&app)?;

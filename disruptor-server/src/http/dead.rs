@@ -26,7 +26,7 @@ use super::headers::prefers_json;
 use super::lookup::{find, find_as_leader};
 use super::object::expect_empty;
 use super::ownership::refuse_resend_in_replicated_service;
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use crate::letters::{EventId, Settlement, Settlements, dead_letters, scope, stage_of};
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Obstacle;
@@ -47,19 +47,16 @@ const BLOCK_LETTERS: Sequence = 256;
 #[into_params(parameter_in = Query)]
 pub(super) struct DeadQuery {
     /// The number of the first dead letter to return.
-    #[param(required = false, value_type = i64, minimum = 0)]
+    #[param(value_type = i64, minimum = 0)]
     from: Option<Count>,
     /// The maximum number of dead letters to return, up to 10,000. A response also ends after 8 MiB.
-    #[param(required = false, value_type = i64, minimum = 0)]
+    #[param(value_type = i64, minimum = 0)]
     limit: Option<Count>,
     /// Return only the dead letters of this stage.
-    #[param(required = false)]
     stage: Option<String>,
     /// Include dead letters that were resent or dismissed.
-    #[param(required = false)]
     done: bool,
     /// Return the newest first. `from` is then the highest number to return.
-    #[param(required = false)]
     newest: bool,
 }
 
@@ -105,13 +102,12 @@ fn write_letter(
     path = "/api/v1/disruptor/{pipeline}/dead",
     operation_id = "list_dead_letters",
     tag = "events",
-    params(("pipeline" = String, Path, description = "The name of the pipeline"), DeadQuery),
+    params(DeadQuery),
     responses(
         (status = 200, description = "The dead letters", content(
             (DeadLetterPage = "application/json"),
             (disruptor_api::DeadLetter = "application/x-ndjson"),
         )),
-        OtherResponses,
     ),
 )]
 pub(super) async fn list(
@@ -495,15 +491,9 @@ fn unreadable(error: std::io::Error) -> ApiError {
     post,
     path = "/api/v1/disruptor/{pipeline}/dead/{number}",
     tag = "events",
-    params(
-        ("pipeline" = String, Path, description = "The name of the pipeline"),
-        ("number" = i64, Path, description = "The number of the dead letter", minimum = 0),
-    ),
+    params(("number" = i64, Path, description = "The number of the dead letter", minimum = 0)),
     request_body(content = Option<serde_json::Value>, description = "Replacement data for the event"),
-    responses(
-        (status = 200, description = "The event is on the disk", body = Published),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The event is on the disk", body = Published)),
 )]
 pub(super) async fn resend(
     State(app): State<Shared>,
@@ -547,14 +537,8 @@ fn ensure_same_correction(stream: &Stream, sequence: Sequence, line: &[u8]) -> R
     path = "/api/v1/disruptor/{pipeline}/dead/{number}/retry",
     operation_id = "retry_dead_letter",
     tag = "events",
-    params(
-        ("pipeline" = String, Path, description = "The name of the pipeline"),
-        ("number" = i64, Path, description = "The number of the dead letter", minimum = 0),
-    ),
-    responses(
-        (status = 200, description = "The group will deliver the event", body = Published),
-        OtherResponses,
-    ),
+    params(("number" = i64, Path, description = "The number of the dead letter", minimum = 0)),
+    responses((status = 200, description = "The group will deliver the event", body = Published)),
 )]
 pub(super) async fn retry(
     State(app): State<Shared>,
@@ -602,14 +586,8 @@ fn retry_in_group(stream: &Stream, group: &str, number: Sequence) -> Result<(), 
     delete,
     path = "/api/v1/disruptor/{pipeline}/dead/{number}",
     tag = "events",
-    params(
-        ("pipeline" = String, Path, description = "The name of the pipeline"),
-        ("number" = i64, Path, description = "The number of the dead letter", minimum = 0),
-    ),
-    responses(
-        (status = 204, description = "It is done"),
-        OtherResponses,
-    ),
+    params(("number" = i64, Path, description = "The number of the dead letter", minimum = 0)),
+    responses((status = 204, description = "It is done")),
 )]
 pub(super) async fn dismiss(
     State(app): State<Shared>,

@@ -17,7 +17,7 @@ use super::Shared;
 use super::access::Access;
 use super::extract::Path;
 use super::lookup::{find, is_replicated};
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use crate::observe::{CLUSTER, HttpMetrics};
 
 /// Check the health of the server and all its pipelines
@@ -31,7 +31,6 @@ use crate::observe::{CLUSTER, HttpMetrics};
     responses(
         (status = 200, description = "All pipelines accept events", body = Health),
         (status = 503, description = "Some don't", body = Health),
-        OtherResponses,
     ),
 )]
 pub(super) async fn health(State(app): State<Shared>, access: Access) -> Response {
@@ -75,10 +74,7 @@ fn redact_outage(name: String, may_see: impl Fn(&str) -> bool) -> (String, Strin
     get,
     path = "/health/live",
     tag = "server",
-    responses(
-        (status = 204, description = "The server responds"),
-        OtherResponses,
-    ),
+    responses((status = 204, description = "The server responds")),
 )]
 pub(super) async fn live() -> StatusCode {
     StatusCode::NO_CONTENT
@@ -93,10 +89,7 @@ pub(super) async fn live() -> StatusCode {
     get,
     path = "/health/ready",
     tag = "server",
-    responses(
-        (status = 204, description = "Clients can be sent to the server"),
-        OtherResponses,
-    ),
+    responses((status = 204, description = "Clients can be sent to the server")),
 )]
 pub(super) async fn ready(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
     check_ready(&app).map(|()| StatusCode::NO_CONTENT)
@@ -120,11 +113,9 @@ fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response
     get,
     path = "/api/v1/disruptor/{pipeline}/health",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
     responses(
         (status = 200, description = "It works", body = Health),
         (status = 503, description = "It doesn't", body = Health),
-        OtherResponses,
     ),
 )]
 pub(super) async fn pipeline_health(
@@ -172,10 +163,7 @@ fn state_and_problem(app: &Shared, name: &str) -> Result<(PipelineState, Option<
     get,
     path = "/api/v1/version",
     tag = "server",
-    responses(
-        (status = 200, description = "The version", body = Version),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The version", body = Version)),
 )]
 pub(super) async fn version() -> Response {
     json(StatusCode::OK, &build!(Version { version: env!("CARGO_PKG_VERSION").into(), api: "v1".into() }))
@@ -188,10 +176,7 @@ pub(super) async fn version() -> Response {
     get,
     path = "/metrics",
     tag = "server",
-    responses(
-        (status = 200, description = "The metrics", body = String, content_type = "text/plain"),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")),
 )]
 pub(super) async fn metrics(State(app): State<Shared>, access: Access) -> Response {
     // A scoped token gets only the metrics of its pipelines, and none of the server itself.
@@ -216,11 +201,7 @@ pub(super) async fn metrics(State(app): State<Shared>, access: Access) -> Respon
     get,
     path = "/api/v1/disruptor/{pipeline}/metrics",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
-    responses(
-        (status = 200, description = "The metrics", body = String, content_type = "text/plain"),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")),
 )]
 pub(super) async fn pipeline_metrics(
     State(app): State<Shared>,

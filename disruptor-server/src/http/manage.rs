@@ -23,7 +23,7 @@ use super::extract::{Path, Payload, Query};
 use super::headers::media_type;
 use super::lookup::{find, find_as_leader};
 use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_service};
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use crate::app::App;
 use crate::auth::Role;
 use crate::observe::closed_status;
@@ -154,7 +154,6 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
             body = ApiError,
             content_type = "application/problem+json",
         ),
-        OtherResponses,
     ),
 )]
 pub(super) async fn create(
@@ -191,10 +190,7 @@ pub(super) async fn create(
     get,
     path = "/api/v1/disruptor",
     tag = "pipelines",
-    responses(
-        (status = 200, description = "All pipelines, by name", body = Vec<PipelineStatus>),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "All pipelines, by name", body = Vec<PipelineStatus>)),
 )]
 pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response {
     // A starting server has opened only some of its pipelines, so the list would be incomplete.
@@ -222,11 +218,7 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
     get,
     path = "/api/v1/disruptor/{pipeline}",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
-    responses(
-        (status = 200, description = "The pipeline", body = PipelineDetails),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The pipeline", body = PipelineDetails)),
 )]
 pub(super) async fn get(
     State(app): State<Shared>,
@@ -252,11 +244,7 @@ pub(super) async fn get(
     delete,
     path = "/api/v1/disruptor/{pipeline}",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
-    responses(
-        (status = 204, description = "It is deleted"),
-        OtherResponses,
-    ),
+    responses((status = 204, description = "It is deleted")),
 )]
 pub(super) async fn delete(
     State(app): State<Shared>,
@@ -287,11 +275,7 @@ pub(super) async fn delete(
     post,
     path = "/api/v1/disruptor/{pipeline}/start",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
-    responses(
-        (status = 200, description = "They run", body = PipelineStatus),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "They run", body = PipelineStatus)),
 )]
 pub(super) async fn start(
     State(app): State<Shared>,
@@ -320,11 +304,9 @@ pub(super) async fn start(
     post,
     path = "/api/v1/disruptor/{pipeline}/stop",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
     responses(
         (status = 200, description = "They have stopped", body = PipelineStatus),
         (status = 202, description = "Some stages are still handling an event", body = PipelineStatus),
-        OtherResponses,
     ),
 )]
 pub(super) async fn stop(
@@ -363,7 +345,7 @@ pub(super) enum TopologyFormat {
 #[into_params(parameter_in = Query)]
 pub(super) struct TopologyQuery {
     /// Whether to return data or a diagram.
-    #[param(required = false, inline)]
+    #[param(inline)]
     format: Option<TopologyFormat>,
 }
 
@@ -375,14 +357,13 @@ pub(super) struct TopologyQuery {
     get,
     path = "/api/v1/disruptor/{pipeline}/topology",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline"), TopologyQuery),
+    params(TopologyQuery),
     responses(
         (
             status = 200,
             description = "The stages",
             content((Topology = "application/json"), (String = "image/svg+xml")),
         ),
-        OtherResponses,
     ),
 )]
 pub(super) async fn topology(
@@ -405,10 +386,7 @@ pub(super) async fn topology(
     path = "/api/v1/validate",
     tag = "pipelines",
     request_body(content = Definition, example = json!({"name": "orders"})),
-    responses(
-        (status = 200, description = "Whether the definition is valid", body = Validity),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "Whether the definition is valid", body = Validity)),
 )]
 pub(super) async fn validate(
     State(app): State<Shared>,

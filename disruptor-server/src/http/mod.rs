@@ -68,7 +68,7 @@ use utoipa::OpenApi;
 
 use crate::app::App;
 use access::{Line, Reach, Rule, Rules, ServedBy};
-use description::{AcceptJson, Token};
+use description::{AcceptJson, Common, Token};
 use problem::ApiError;
 
 pub(crate) use listen::serve;
@@ -111,7 +111,7 @@ macro_rules! routes {
             ),
             paths($($module::$function),*),
             security((), ("token" = [])),
-            modifiers(&Token, &AcceptJson),
+            modifiers(&Common, &Token, &AcceptJson),
         )]
         struct Api;
 

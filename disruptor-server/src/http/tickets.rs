@@ -20,7 +20,7 @@ use super::blocking::blocking;
 use super::extract::{Count, Path, Payload, Query};
 use super::guard::ticket_purpose;
 use super::lookup::{find, is_replicated, service_of};
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use crate::auth::Token;
 
 const DEFAULT_TTL_SECONDS: u64 = 300;
@@ -33,16 +33,15 @@ const MAX_SUBJECT_BYTES: usize = 256;
 #[into_params(parameter_in = Query)]
 pub(super) struct TicketQuery {
     /// For how many seconds the ticket and its connections last. The default is 300.
-    #[param(required = false, value_type = i64, minimum = 1, maximum = 86400)]
+    #[param(value_type = i64, minimum = 1, maximum = 86400)]
     ttl: Option<Count>,
     /// Create a ticket for `GET …/connect` instead of the events. Its holder can query the service, and can
     /// call it if your token can.
-    #[param(required = false)]
     connect: Option<bool>,
     /// Create a ticket for this end user, who can then call and query the service, and nothing else. The service
     /// gets `user:SUBJECT` as the caller. The subject has at most 256 bytes. Your token needs the role `admin`, or
     /// `issuer` in its configuration.
-    #[param(required = false, value_type = String, min_length = 1, max_length = 256, pattern = r"^[^\x00-\x1f\x7f-\x9f\ufffd]*$")]
+    #[param(value_type = String, min_length = 1, max_length = 256, pattern = r"^[^\x00-\x1f\x7f-\x9f\ufffd]*$")]
     subject: Option<String>,
 }
 
@@ -55,11 +54,8 @@ pub(super) struct TicketQuery {
     post,
     path = "/api/v1/disruptor/{pipeline}/tickets",
     tag = "events",
-    params(("pipeline" = String, Path, description = "The name of the pipeline"), TicketQuery),
-    responses(
-        (status = 200, description = "The ticket", body = Ticket),
-        OtherResponses,
-    ),
+    params(TicketQuery),
+    responses((status = 200, description = "The ticket", body = Ticket)),
 )]
 pub(super) async fn create_ticket(
     State(app): State<Shared>,

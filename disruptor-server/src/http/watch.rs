@@ -14,7 +14,7 @@ use super::access::Access;
 use super::blocking::blocking;
 use super::extract::{Count, Path, Query};
 use super::lookup::find;
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use super::reachability::unreachable_leaders;
 use crate::util::lock;
 
@@ -25,10 +25,7 @@ use crate::util::lock;
     get,
     path = "/api/v1/alerts",
     tag = "server",
-    responses(
-        (status = 200, description = "The active alerts; empty if there are none", body = Vec<Alert>),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The active alerts; empty if there are none", body = Vec<Alert>)),
 )]
 pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
     app.pipelines.wait_while_opening().await;
@@ -45,10 +42,7 @@ pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<
     path = "/api/v1/overview",
     tag = "server",
     params(AlertOverrides),
-    responses(
-        (status = 200, description = "The pipelines and alerts", body = Overview),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The pipelines and alerts", body = Overview)),
 )]
 pub(super) async fn overview(
     State(app): State<Shared>,
@@ -112,11 +106,11 @@ fn limit_to_scope(mut all: Overview, app: &Shared, access: &Access) -> Overview 
 #[into_params(parameter_in = Query)]
 pub(super) struct HistoryQuery {
     /// The period that the history covers. The default is `hour`.
-    #[param(required = false, inline)]
+    #[param(inline)]
     span: Option<Span>,
     /// The maximum number of points for each metric. Adjacent points are merged to fit: a merged point has
     /// their mean rate, their maximum backlog and latency, and the sum of their failures.
-    #[param(required = false, value_type = i64, minimum = 1)]
+    #[param(value_type = i64, minimum = 1)]
     points: Option<Count>,
 }
 
@@ -135,10 +129,7 @@ impl HistoryQuery {
     path = "/api/v1/history",
     tag = "server",
     params(HistoryQuery),
-    responses(
-        (status = 200, description = "The history", body = ServerHistory),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The history", body = ServerHistory)),
 )]
 pub(super) async fn history(
     State(app): State<Shared>,
@@ -158,11 +149,8 @@ pub(super) async fn history(
     get,
     path = "/api/v1/disruptor/{pipeline}/history",
     tag = "pipelines",
-    params(("pipeline" = String, Path, description = "The name of the pipeline"), HistoryQuery),
-    responses(
-        (status = 200, description = "The history", body = PipelineHistory),
-        OtherResponses,
-    ),
+    params(HistoryQuery),
+    responses((status = 200, description = "The history", body = PipelineHistory)),
 )]
 pub(super) async fn pipeline_history(
     State(app): State<Shared>,

@@ -11,7 +11,6 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{Code, GroupList, GroupSettings, GroupStart, GroupStatus, Rewind, build};
 use disruptor_engine::{Group, GroupError, GroupOptions, PublishError, Start, Stream};
-use utoipa::IntoParams;
 
 use super::Shared;
 use super::access::Access;
@@ -19,7 +18,7 @@ use super::blocking::{NOTES_TIMEOUT, blocking};
 use super::extract::{Path, Payload};
 use super::lookup::{MAX_LISTED_NAMES, check_stage, find, find_as_leader};
 use super::object::parse;
-use super::problem::{ApiError, OtherResponses, json};
+use super::problem::{ApiError, json};
 use crate::app::App;
 use crate::cluster::export_groups;
 use crate::pipeline::groups::{status, statuses};
@@ -32,12 +31,9 @@ pub(super) use report::*;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The names in the path of a group.
-#[derive(Clone, Debug, serde::Deserialize, IntoParams)]
-#[into_params(parameter_in = Path)]
+#[derive(Clone, Debug, serde::Deserialize)]
 pub(super) struct Names {
-    /// The name of the pipeline
     pipeline: String,
-    /// The name of the group
     group: String,
 }
 
@@ -161,12 +157,10 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
     put,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}",
     tag = "groups",
-    params(Names),
     request_body(content = Option<GroupSettings>, content_type = "application/json"),
     responses(
         (status = 201, description = "The group was created", body = GroupStatus),
         (status = 200, description = "The group existed, and has these settings now", body = GroupStatus),
-        OtherResponses,
     ),
 )]
 pub(super) async fn put_group(
@@ -247,8 +241,7 @@ fn create_or_update(
     get,
     path = "/api/v1/disruptor/{pipeline}/groups",
     tag = "groups",
-    params(("pipeline" = String, Path, description = "The name of the pipeline")),
-    responses((status = 200, description = "The groups", body = GroupList), OtherResponses),
+    responses((status = 200, description = "The groups", body = GroupList)),
 )]
 pub(super) async fn list_groups(
     State(app): State<Shared>,
@@ -263,8 +256,7 @@ pub(super) async fn list_groups(
     get,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}",
     tag = "groups",
-    params(Names),
-    responses((status = 200, description = "The group", body = GroupStatus), OtherResponses),
+    responses((status = 200, description = "The group", body = GroupStatus)),
 )]
 pub(super) async fn get_group(
     State(app): State<Shared>,
@@ -281,8 +273,7 @@ pub(super) async fn get_group(
     delete,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}",
     tag = "groups",
-    params(Names),
-    responses((status = 204, description = "The group was deleted"), OtherResponses),
+    responses((status = 204, description = "The group was deleted")),
 )]
 pub(super) async fn delete_group(
     State(app): State<Shared>,
@@ -303,9 +294,8 @@ pub(super) async fn delete_group(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/rewind",
     tag = "groups",
-    params(Names),
     request_body(content = Rewind, content_type = "application/json"),
-    responses((status = 200, description = "The group at its new position", body = GroupStatus), OtherResponses),
+    responses((status = 200, description = "The group at its new position", body = GroupStatus)),
 )]
 pub(super) async fn rewind_group(
     State(app): State<Shared>,

@@ -24,7 +24,7 @@ use crate::http::body::{refuse_for_memory, with_reservation};
 use crate::http::connection::Connection;
 use crate::http::extract::{Count, Path, Payload, Query};
 use crate::http::object::expect_empty;
-use crate::http::problem::{ApiError, OtherResponses};
+use crate::http::problem::ApiError;
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 use crate::services::is_log;
@@ -61,10 +61,10 @@ const NO_LEASE: u64 = 0;
 pub(in crate::http) struct PullQuery {
     /// The maximum number of events. The default is 10. A response has at most 10,000 events, and ends after 4
     /// MiB.
-    #[param(required = false, value_type = i64, minimum = 1)]
+    #[param(value_type = i64, minimum = 1)]
     max: Option<Count>,
     /// How many seconds to wait for the first event, up to 300. By default, the request doesn't wait.
-    #[param(required = false, value_type = f64, minimum = 0, maximum = 300)]
+    #[param(value_type = f64, minimum = 0, maximum = 300)]
     wait: Option<String>,
 }
 
@@ -352,8 +352,8 @@ fn next_step(app: &App, group: &Group, deadline: Instant) -> NextStep {
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/pull",
     tag = "groups",
-    params(Names, PullQuery),
-    responses((status = 200, description = "The events", body = disruptor_api::Pulled), OtherResponses),
+    params(PullQuery),
+    responses((status = 200, description = "The events", body = disruptor_api::Pulled)),
 )]
 pub(in crate::http) async fn pull_events(
     State(app): State<Shared>,

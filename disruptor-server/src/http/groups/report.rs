@@ -10,7 +10,7 @@ use super::{Names, change_and_replicate, find_group, find_with_writable_groups};
 use crate::http::Shared;
 use crate::http::extract::{Path, Payload};
 use crate::http::object::parse;
-use crate::http::problem::{ApiError, OtherResponses, json};
+use crate::http::problem::{ApiError, json};
 
 const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42], "lease": 17}"#;
 
@@ -40,9 +40,8 @@ async fn report(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/ack",
     tag = "groups",
-    params(Names),
     request_body(content = Ack, content_type = "application/json"),
-    responses((status = 200, description = "The change is durable", body = Accepted), OtherResponses),
+    responses((status = 200, description = "The change is durable", body = Accepted)),
 )]
 pub(in crate::http) async fn ack_events(
     State(app): State<Shared>,
@@ -58,9 +57,8 @@ pub(in crate::http) async fn ack_events(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/extend",
     tag = "groups",
-    params(Names),
     request_body(content = Extension, content_type = "application/json"),
-    responses((status = 200, description = "The change is durable", body = Accepted), OtherResponses),
+    responses((status = 200, description = "The change is durable", body = Accepted)),
 )]
 pub(in crate::http) async fn extend_events(
     State(app): State<Shared>,
@@ -80,9 +78,8 @@ pub(in crate::http) async fn extend_events(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/nack",
     tag = "groups",
-    params(Names),
     request_body(content = Nack, content_type = "application/json"),
-    responses((status = 200, description = "The change is durable", body = Accepted), OtherResponses),
+    responses((status = 200, description = "The change is durable", body = Accepted)),
 )]
 pub(in crate::http) async fn nack_events(
     State(app): State<Shared>,
@@ -103,9 +100,8 @@ pub(in crate::http) async fn nack_events(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/reject",
     tag = "groups",
-    params(Names),
     request_body(content = Rejection, content_type = "application/json"),
-    responses((status = 200, description = "The change is durable", body = Accepted), OtherResponses),
+    responses((status = 200, description = "The change is durable", body = Accepted)),
 )]
 pub(in crate::http) async fn reject_events(
     State(app): State<Shared>,

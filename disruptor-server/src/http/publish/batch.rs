@@ -11,7 +11,7 @@ use super::publish_to;
 use super::query::{ConditionHeaders, PublishHeaders, PublishQuery};
 use crate::http::access::Caller;
 use crate::http::extract::{Path, Query};
-use crate::http::problem::{ApiError, OtherResponses};
+use crate::http::problem::ApiError;
 use crate::http::{IGNORE_LOGGED, Shared};
 
 /// Publish several events
@@ -21,20 +21,12 @@ use crate::http::{IGNORE_LOGGED, Shared};
     post,
     path = "/api/v1/disruptor/{pipeline}/events/batch",
     tag = "events",
-    params(
-        ("pipeline" = String, Path, description = "The name of the pipeline"),
-        PublishQuery,
-        PublishHeaders,
-        ConditionHeaders,
-    ),
+    params(PublishQuery, PublishHeaders, ConditionHeaders),
     request_body(content(
         (Value = "application/json", example = json!([{"quantity": 5}, {"quantity": 6}])),
         (Value = "application/x-ndjson", example = json!({"side": "sell", "quantity": 5})),
     )),
-    responses(
-        (status = 200, description = "All events are on the disk", body = Published),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "All events are on the disk", body = Published)),
 )]
 pub(in crate::http) async fn publish_batch(
     State(app): State<Shared>,

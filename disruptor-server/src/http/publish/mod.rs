@@ -36,7 +36,7 @@ use super::encoding::BodyDecompressor;
 use super::extract::{Path, Query};
 use super::headers::{DRY_RUN, prefers_ndjson};
 use super::ownership::find_writable;
-use super::problem::{ApiError, OtherResponses};
+use super::problem::ApiError;
 use super::{IGNORE_LOGGED, OnLogged, Shared};
 use crate::pipelines::Hosted;
 use decode::{Layout, decode};
@@ -63,21 +63,13 @@ pub(super) use several::{__path_publish_to_several, publish_to_several};
     post,
     path = "/api/v1/disruptor/{pipeline}/events",
     tag = "events",
-    params(
-        ("pipeline" = String, Path, description = "The name of the pipeline"),
-        PublishQuery,
-        PublishHeaders,
-        ConditionHeaders,
-    ),
+    params(PublishQuery, PublishHeaders, ConditionHeaders),
     request_body(content(
         (Value = "application/json", example = json!({"side": "sell", "quantity": 5})),
         (Value = "application/x-ndjson", example = json!({"side": "sell", "quantity": 5})),
         (String = "text/plain"),
     )),
-    responses(
-        (status = 200, description = "All events are on the disk", body = Published),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "All events are on the disk", body = Published)),
 )]
 pub(super) async fn publish(
     State(app): State<Shared>,

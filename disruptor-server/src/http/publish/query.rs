@@ -13,41 +13,37 @@ pub(super) const MAX_FIELD_CHARS: usize = 1000;
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct PublishQuery {
     /// What the events are about, such as an account.
-    #[param(required = false, max_length = 1000)]
+    #[param(max_length = 1000)]
     pub(super) key: Option<String>,
     /// Publish only if the last event with this `key` has this sequence. Otherwise the status is 412. `none`
     /// expects that the key has never had an event, and `none-retained` that it has no retained event.
     /// Append `@` and the event's time, so that no other event with the same sequence matches.
-    #[param(required = false, pattern = "^(none|none-retained|-1|[0-9]{1,18}(@[0-9T:.-]+Z)?(~[0-9a-z]+)?)$")]
+    #[param(pattern = "^(none|none-retained|-1|[0-9]{1,18}(@[0-9T:.-]+Z)?(~[0-9a-z]+)?)$")]
     pub(super) expect: Option<String>,
     /// The kind of the events, such as `order`.
-    #[param(required = false, max_length = 1000)]
+    #[param(max_length = 1000)]
     pub(super) kind: Option<String>,
     /// The correlation id of the events, such as the id of a request.
-    #[param(required = false, max_length = 1000)]
+    #[param(max_length = 1000)]
     pub(super) correlation: Option<String>,
     /// The event that caused these events.
-    #[param(required = false, max_length = 1000)]
+    #[param(max_length = 1000)]
     pub(super) causation: Option<String>,
     /// Respond only after this stage has handled the event, and include the outcome. The request must have
     /// exactly one event.
-    #[param(required = false)]
     pub(super) until: Option<String>,
     /// How long to wait for the stage, in seconds. The default is 30.
-    #[param(required = false, minimum = 0, maximum = 300)]
+    #[param(minimum = 0, maximum = 300)]
     pub(super) timeout: Option<f64>,
     /// `csv` publishes each CSV row as an event, regardless of the request's content type.
-    #[param(required = false, pattern = "^csv$")]
+    #[param(pattern = "^csv$")]
     pub(super) format: Option<String>,
     /// The CSV separator, such as `;` or `tab`. By default it is inferred from the header row.
-    #[param(required = false)]
     pub(super) separator: Option<String>,
     /// The decimal mark in the CSV, `point` or `comma`. A number such as `1.200` or `1,200` needs it.
-    #[param(required = false)]
     pub(super) decimal: Option<String>,
     /// The types of the CSV columns, such as `zip:string,price:number`. By default, plain numbers are
     /// numbers, and a column may not mix them with strings.
-    #[param(required = false)]
     pub(super) types: Option<String>,
 }
 

@@ -30,7 +30,7 @@ use crate::http::extract::Query;
 use crate::http::forward::Leader;
 use crate::http::headers::DRY_RUN;
 use crate::http::ownership::find_writable;
-use crate::http::problem::{ApiError, OtherResponses, json};
+use crate::http::problem::{ApiError, json};
 use crate::http::{IGNORE_LOGGED, Shared};
 use crate::pipelines::{Claim, Hosted};
 
@@ -53,17 +53,12 @@ pub(in crate::http) struct NoParameters {}
     post,
     path = "/api/v1/events/batch",
     tag = "events",
-    params(
-        PublishHeaders,
-    ),
+    params(PublishHeaders),
     request_body(
         content = BTreeMap<String, Vec<Value>>,
         example = json!({"orders": [{"quantity": 5}], "audit": [{"user": "eve"}]}),
     ),
-    responses(
-        (status = 200, description = "All events are on the disk", body = BTreeMap<String, Published>),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "All events are on the disk", body = BTreeMap<String, Published>)),
 )]
 pub(in crate::http) async fn publish_to_several(
     State(app): State<Shared>,

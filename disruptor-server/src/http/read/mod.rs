@@ -31,7 +31,7 @@ use super::forward::Leader;
 use super::headers::{INSTANCE, RESUME_ID, UNBUFFERED, prefers_event_stream, prefers_json};
 use super::last_event::LastEvent;
 use super::lookup::{check_stage, find};
-use super::problem::{ApiError, OtherResponses};
+use super::problem::ApiError;
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;
 use crate::pipelines::Hosted;
@@ -49,33 +49,27 @@ const WRITE_BYTES: usize = 128 << 10;
 pub(super) struct ReadQuery {
     /// The sequence of the first event; `live` for the next new one; `-10` for the last ten. By default,
     /// reading begins with the oldest retained event.
-    #[param(required = false, pattern = "^(live|-?[0-9]{1,18})$")]
+    #[param(pattern = "^(live|-?[0-9]{1,18})$")]
     from: Option<String>,
     /// Begin with the first event whose time is at or after this time, such as `2026-12-20T21:39:00Z`. With
     /// `from`, reading begins at the later of the two.
-    #[param(required = false)]
     since: Option<String>,
     /// Read only the events with this key. `limit` and a negative `from` then count only these events.
-    #[param(required = false)]
     key: Option<String>,
     /// Keep streaming new events as they arrive. Without it, reading ends with the last event.
-    #[param(required = false)]
     follow: Option<bool>,
     /// End with the last event that this server has, which may lag. That needs no leader.
-    #[param(required = false)]
     stale: Option<bool>,
     /// The maximum number of events. For a page of JSON, the default is 1,000.
-    #[param(required = false, value_type = i64, minimum = 0)]
+    #[param(value_type = i64, minimum = 0)]
     limit: Option<Count>,
     /// Read only events that this stage has handled and passed on.
-    #[param(required = false)]
     after: Option<String>,
     /// Send only the data of each event, without sequence and time.
-    #[param(required = false)]
     bare: Option<bool>,
     /// Resume after this event: its sequence, `@` and its time. If the pipeline was replaced since, the
     /// status is 410. It overrides `from`.
-    #[param(required = false, pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z(~[0-9a-z]+)?)?$")]
+    #[param(pattern = "^(-1|[0-9]{1,18})(@[0-9T:.-]+Z(~[0-9a-z]+)?)?$")]
     last_event_id: Option<String>,
 }
 
@@ -123,11 +117,7 @@ enum EventId {
     get,
     path = "/api/v1/disruptor/{pipeline}/events",
     tag = "events",
-    params(
-        ("pipeline" = String, Path, description = "The name of the pipeline"),
-        ReadQuery,
-        ReadHeaders,
-    ),
+    params(ReadQuery, ReadHeaders),
     responses(
         (status = 200, description = "The events", content(
             (disruptor_api::EventPage = "application/json"),
@@ -147,7 +137,6 @@ enum EventId {
             body = ApiError,
             content_type = "application/problem+json",
         ),
-        OtherResponses,
     ),
 )]
 #[expect(clippy::too_many_arguments, reason = "they are extractors")]

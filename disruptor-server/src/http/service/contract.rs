@@ -7,7 +7,7 @@ use axum::response::Response;
 use crate::http::Shared;
 use crate::http::extract::Path;
 use crate::http::lookup::{find, service_of};
-use crate::http::problem::{ApiError, OtherResponses, json};
+use crate::http::problem::{ApiError, json};
 
 /// Get a service's contract
 ///
@@ -17,8 +17,7 @@ use crate::http::problem::{ApiError, OtherResponses, json};
     get,
     path = "/api/v1/disruptor/{pipeline}/openapi.json",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service")),
-    responses((status = 200, description = "The OpenAPI description", body = Object), OtherResponses),
+    responses((status = 200, description = "The OpenAPI description", body = Object)),
 )]
 pub(in crate::http) async fn service_contract(
     State(app): State<Shared>,

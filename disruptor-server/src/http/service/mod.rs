@@ -26,7 +26,7 @@ use super::body::{COPIES, FREE_BYTES, read_all, with_reservation};
 use super::extract::{Path, Query};
 use super::idempotency::idempotency_key;
 use super::lookup::{find, service_of};
-use super::problem::{ApiError, OtherResponses};
+use super::problem::ApiError;
 use super::target::{Route, Target};
 use super::{IGNORE_LOGGED, OnLogged, Shared};
 use crate::app::App;
@@ -45,7 +45,7 @@ pub(super) use operate::*;
 #[into_params(parameter_in = Query)]
 pub(super) struct CallOptions {
     /// How long to wait for the reply, in seconds. The default is 20.
-    #[param(required = false, minimum = 0, maximum = 300)]
+    #[param(minimum = 0, maximum = 300)]
     timeout: Option<f64>,
 }
 
@@ -55,17 +55,14 @@ pub(super) struct CallOptions {
 #[into_params(parameter_in = Query)]
 pub(super) struct QueryOptions {
     /// How long to wait for the reply, in seconds. The default is 20.
-    #[param(required = false, minimum = 0, maximum = 300)]
+    #[param(minimum = 0, maximum = 300)]
     timeout: Option<f64>,
     /// Wait until the state includes the call with this sequence, instead of asking a majority.
-    #[param(required = false)]
     after: Option<i64>,
     /// Answer from this server's state, which may lag. That needs no leader.
-    #[param(required = false)]
     stale: bool,
     /// Have a majority confirm that the state includes every call that was answered before, on any server.
     /// That is the default without `after` and `stale`.
-    #[param(required = false)]
     linearizable: Option<bool>,
 }
 
@@ -108,15 +105,12 @@ struct CallHeaders {
     post,
     path = "/api/v1/disruptor/{pipeline}/call",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service"), CallOptions, CallHeaders),
+    params(CallOptions, CallHeaders),
     request_body(content(
         (Value = "application/json", example = json!({"from": "anna", "to": "ben", "amount": 5})),
         ("application/octet-stream"),
     )),
-    responses(
-        (status = 200, description = "The input's sequence and the service's reply", body = Reply),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The input's sequence and the service's reply", body = Reply)),
 )]
 pub(super) async fn call(
     State(app): State<Shared>,
@@ -141,11 +135,10 @@ pub(super) async fn call(
     post,
     path = "/api/v1/disruptor/{pipeline}/query",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service"), QueryOptions),
+    params(QueryOptions),
     request_body(content = Value, example = json!({"account": "ben"})),
     responses(
         (status = 200, description = "The sequence that the state has reached, and the reply", body = Reply),
-        OtherResponses,
     ),
 )]
 pub(super) async fn query(
@@ -170,15 +163,10 @@ pub(super) async fn query(
     post,
     path = "/api/v1/disruptor/{pipeline}/query/{name}",
     tag = "services",
-    params(
-        ("pipeline" = String, Path, description = "The name of the service"),
-        ("name" = String, Path, description = "The name of the query"),
-        QueryOptions,
-    ),
+    params(QueryOptions),
     request_body(content = Value, example = json!({"account": "ben"})),
     responses(
         (status = 200, description = "The sequence that the state has reached, and the reply", body = Reply),
-        OtherResponses,
     ),
 )]
 pub(super) async fn named_query(

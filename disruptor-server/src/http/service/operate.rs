@@ -17,7 +17,7 @@ use crate::http::blocking::blocking;
 use crate::http::extract::{Path, Payload};
 use crate::http::lookup::{find, service_of};
 use crate::http::object::parse;
-use crate::http::problem::{ApiError, OtherResponses, json};
+use crate::http::problem::{ApiError, json};
 use crate::http::target::Route;
 use crate::services::{Action, ServiceHost};
 use crate::util::log;
@@ -29,11 +29,7 @@ const AT_SEQUENCE: &str = r#"{"sequence": NUMBER}"#;
     get,
     path = "/api/v1/disruptor/{pipeline}/service",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service")),
-    responses(
-        (status = 200, description = "The service's state", body = ServiceStatus),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The service's state", body = ServiceStatus)),
 )]
 pub(in crate::http) async fn service_status(
     State(app): State<Shared>,
@@ -50,12 +46,8 @@ pub(in crate::http) async fn service_status(
     post,
     path = "/api/v1/disruptor/{pipeline}/service/skip",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service")),
     request_body = AtSequence,
-    responses(
-        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The service's state afterwards", body = ServiceStatus)),
 )]
 pub(in crate::http) async fn skip_input(
     State(app): State<Shared>,
@@ -74,12 +66,8 @@ pub(in crate::http) async fn skip_input(
     post,
     path = "/api/v1/disruptor/{pipeline}/service/accept-divergence",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service")),
     request_body = AtSequence,
-    responses(
-        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The service's state afterwards", body = ServiceStatus)),
 )]
 pub(in crate::http) async fn accept_divergence(
     State(app): State<Shared>,
@@ -97,11 +85,7 @@ pub(in crate::http) async fn accept_divergence(
     post,
     path = "/api/v1/disruptor/{pipeline}/service/restart",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service")),
-    responses(
-        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The service's state afterwards", body = ServiceStatus)),
 )]
 pub(in crate::http) async fn restart_service(
     State(app): State<Shared>,
@@ -117,11 +101,7 @@ pub(in crate::http) async fn restart_service(
     post,
     path = "/api/v1/disruptor/{pipeline}/service/snapshot",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service")),
-    responses(
-        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The service's state afterwards", body = ServiceStatus)),
 )]
 pub(in crate::http) async fn take_snapshot(
     State(app): State<Shared>,
@@ -137,12 +117,8 @@ pub(in crate::http) async fn take_snapshot(
     post,
     path = "/api/v1/disruptor/{pipeline}/service/upgrade",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service")),
     request_body = Upgrade,
-    responses(
-        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The service's state afterwards", body = ServiceStatus)),
 )]
 pub(in crate::http) async fn upgrade_service(
     State(app): State<Shared>,
@@ -162,10 +138,7 @@ pub(in crate::http) async fn upgrade_service(
     tag = "services",
     params(("pipeline" = String, Path, description = "The name of the service that sends")),
     request_body = ResumeChannel,
-    responses(
-        (status = 200, description = "The service's state afterwards", body = ServiceStatus),
-        OtherResponses,
-    ),
+    responses((status = 200, description = "The service's state afterwards", body = ServiceStatus)),
 )]
 pub(in crate::http) async fn resume_channel(
     State(app): State<Shared>,

@@ -47,7 +47,7 @@ use crate::http::body::{BodyMemory, COPIES, refuse_for_memory};
 use crate::http::connection::Connection;
 use crate::http::extract::Path;
 use crate::http::lookup::{find, service_of};
-use crate::http::problem::{ApiError, OtherResponses};
+use crate::http::problem::ApiError;
 use crate::http::target::Route;
 use crate::http::{Shared, upgrade};
 use crate::services::{Calls, RequestError, ServiceHost, SessionState};
@@ -143,8 +143,7 @@ fn reused_number(sequence: i64) -> ApiError {
     get,
     path = "/api/v1/disruptor/{pipeline}/connect",
     tag = "services",
-    params(("pipeline" = String, Path, description = "The name of the service")),
-    responses((status = 101, description = "The connection is now a WebSocket"), OtherResponses),
+    responses((status = 101, description = "The connection is now a WebSocket")),
 )]
 pub(in crate::http) async fn connect(
     State(app): State<Shared>,
