@@ -23,7 +23,7 @@ use super::disk::DiskUse;
 use super::scrub::Record;
 use super::source::{Sample, StageSample};
 use crate::util::lock;
-use tables::{GROUPS, INPUTS, Metric, PIPELINES, REPLICAS, Replica, SCRUBS, STAGES, StageMetric};
+use tables::{GROUPS, INPUTS, Metric, PIPELINES, REPLICAS, Replica, SCRUBS, STAGES};
 
 /// The HTTP server's counters since startup.
 #[derive(Debug)]
@@ -129,17 +129,9 @@ impl Scrape {
     /// Writes the metrics of the replicas, unless there is no replica, and those of the scrubs.
     fn encode_storage(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         if !self.replicas.is_empty() {
-            for Metric { name, help, read } in REPLICAS {
-                let values =
-                    self.replicas.iter().map(|replica| (labels(&replica.pipeline, []), read(replica)));
-                write_metric(out, name, help, values)?;
-            }
+            write_table(out, REPLICAS, self.replicas.iter().map(|it| (labels(&it.pipeline, []), it)))?;
         }
-        for Metric { name, help, read } in SCRUBS {
-            let values = self.scrubs.iter().map(|(pipeline, record)| (labels(pipeline, []), read(record)));
-            write_metric(out, name, help, values)?;
-        }
-        Ok(())
+        write_table(out, SCRUBS, self.scrubs.iter().map(|(pipeline, record)| (labels(pipeline, []), record)))
     }
 
     /// Writes the number of active alerts for each combination of pipeline, stage, kind and level. An alert
@@ -200,7 +192,7 @@ impl Scrape {
     }
 
     fn encode_pipeline_statuses(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        for Metric { name, help, read } in PIPELINES {
+        for (name, help, read) in PIPELINES {
             // Omit the counters of a pipeline that isn't open. Prometheus would interpret their value of 0 as
             // a counter reset.
             let is_counter = name.ends_with("_total");
@@ -221,25 +213,17 @@ impl Scrape {
     }
 
     fn encode_groups(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        for Metric { name, help, read } in GROUPS {
-            let values = self.pipelines().flat_map(|pipeline| {
-                let labels_of = move |group: &str| labels(&pipeline.name, [("group", group)]);
-                pipeline.groups.iter().map(move |group| (labels_of(&group.name), read(group)))
-            });
-            write_metric(out, name, help, values)?;
-        }
-        Ok(())
+        let groups = self.pipelines().flat_map(|pipeline| {
+            pipeline.groups.iter().map(|group| (labels(&pipeline.name, [("group", &group.name)]), group))
+        });
+        write_table(out, GROUPS, groups)
     }
 
     fn encode_inputs(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        for Metric { name, help, read } in INPUTS {
-            let values = self.pipelines().flat_map(|pipeline| {
-                let labels_of = move |input: &str| labels(&pipeline.name, [("input", input)]);
-                pipeline.inputs.iter().map(move |input| (labels_of(&input.name), read(input)))
-            });
-            write_metric(out, name, help, values)?;
-        }
-        Ok(())
+        let inputs = self.pipelines().flat_map(|pipeline| {
+            pipeline.inputs.iter().map(|input| (labels(&pipeline.name, [("input", &input.name)]), input))
+        });
+        write_table(out, INPUTS, inputs)
     }
 
     fn encode_idleness(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -259,7 +243,7 @@ impl Scrape {
         if self.services().next().is_none() {
             return Ok(());
         }
-        for Metric { name, help, read } in services::METRICS {
+        for (name, help, read) in services::METRICS {
             let values =
                 self.services().filter_map(|(service, status)| Some((labels(service, []), read(status)?)));
             write_metric(out, name, help, values)?;
@@ -273,15 +257,13 @@ impl Scrape {
         if self.services().all(|(_, status)| status.channels.is_empty()) {
             return Ok(());
         }
-        for Metric { name, help, read } in services::CHANNEL_METRICS {
-            let channels = self
-                .services()
-                .flat_map(|(sender, status)| status.channels.iter().map(move |channel| (sender, channel)));
-            let values = channels
-                .map(|(sender, channel)| (labels(sender, [("target", &channel.target)]), read(channel)));
-            write_metric(out, name, help, values)?;
-        }
-        Ok(())
+        let channels = self.services().flat_map(|(sender, status)| {
+            status
+                .channels
+                .iter()
+                .map(move |channel| (labels(sender, [("target", &channel.target)]), channel))
+        });
+        write_table(out, services::CHANNEL_METRICS, channels)
     }
 
     fn encode_phases(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -303,7 +285,7 @@ impl Scrape {
                 stages.push(Stage { labels, status, details, has_counts: sample.has_counts });
             }
         }
-        for StageMetric { name, help, read } in STAGES {
+        for (name, help, read) in STAGES {
             let values = stages.iter().map(|it| (it.labels.clone(), read(it.status, it.details)));
             write_metric(out, name, help, values)?;
         }
@@ -375,6 +357,19 @@ fn write_metric<V: EncodeGaugeValue>(
         } else {
             metric.encode_family(&labels)?.encode_gauge(&value)?;
         }
+    }
+    Ok(())
+}
+
+/// Writes each metric of a table, with a value for each of the `subjects`.
+fn write_table<'a, T: 'a, V: EncodeGaugeValue>(
+    out: &mut DescriptorEncoder<'_>,
+    table: impl IntoIterator<Item = Metric<T, V>>,
+    subjects: impl Iterator<Item = (Labels, &'a T)>,
+) -> fmt::Result {
+    let subjects: Vec<_> = subjects.collect();
+    for (name, help, read) in table {
+        write_metric(out, name, help, subjects.iter().map(|(labels, it)| (labels.clone(), read(it))))?;
     }
     Ok(())
 }

@@ -8,20 +8,11 @@ use disruptor_cluster::replication::{Details, Role, Status};
 use crate::observe::scrub::Record;
 use crate::observe::source::StageSample;
 
-/// A metric whose value is read from a `T`.
-pub(super) struct Metric<T, V = u64> {
-    /// The name after `disruptor_`.
-    pub(super) name: &'static str,
-    pub(super) help: &'static str,
-    pub(super) read: fn(&T) -> V,
-}
+/// A metric's name after `disruptor_`, its help text, and the function that reads its value from a `T`.
+pub(super) type Metric<T, V = u64> = (&'static str, &'static str, fn(&T) -> V);
 
 /// Like [`Metric`], for a stage.
-pub(super) struct StageMetric {
-    pub(super) name: &'static str,
-    pub(super) help: &'static str,
-    pub(super) read: fn(&StageStatus, &StageSample) -> u64,
-}
+type StageMetric = (&'static str, &'static str, fn(&StageStatus, &StageSample) -> u64);
 
 /// This server's replica of a pipeline.
 #[derive(Debug)]
@@ -32,156 +23,66 @@ pub(super) struct Replica {
 }
 
 pub(super) const PIPELINES: [Metric<PipelineStatus>; 2] = [
-    Metric {
-        name: "pipeline_events_total",
-        help: "Events that the pipeline has accepted",
-        read: |it| it.events,
-    },
-    Metric {
-        name: "pipeline_available",
-        help: "1 while the pipeline accepts events",
-        read: |it| {
-            let has_ended = it.state == PipelineState::Stopped && !it.source.is_served();
-            (it.state != PipelineState::Unavailable && !has_ended).into()
-        },
-    },
+    ("pipeline_events_total", "Events that the pipeline has accepted", |it| it.events),
+    ("pipeline_available", "1 while the pipeline accepts events", |it| {
+        let has_ended = it.state == PipelineState::Stopped && !it.source.is_served();
+        (it.state != PipelineState::Unavailable && !has_ended).into()
+    }),
 ];
 
 pub(super) const STAGES: [StageMetric; 8] = [
-    StageMetric { name: "stage_lag", help: "Events that the stage hasn't handled", read: |it, _| it.lag },
-    StageMetric {
-        name: "stage_waiting",
-        help: "Unhandled events that have passed the stage's upstream stages",
-        read: |it, _| it.waiting,
-    },
-    StageMetric {
-        name: "stage_handled_total",
-        help: "Events that the stage handled",
-        read: |it, _| it.handled,
-    },
-    StageMetric {
-        name: "stage_withheld_total",
-        help: "Events withheld from downstream stages",
-        read: |it, _| it.withheld,
-    },
-    StageMetric {
-        name: "stage_failed_total",
-        help: "Events that the stage dead-lettered",
-        read: |it, _| it.failed,
-    },
-    StageMetric {
-        name: "stage_errors_total",
-        help: "Failures of the stage, retried or not",
-        read: |_, it| it.reading.errors,
-    },
-    StageMetric {
-        name: "stage_restarts_total",
-        help: "Restarts of the stage",
-        read: |_, it| it.reading.restarts,
-    },
-    StageMetric {
-        name: "stage_halted",
-        help: "1 while the stage needs an operator to resume",
-        read: |_, it| it.reading.is_halted.into(),
-    },
+    ("stage_lag", "Events that the stage hasn't handled", |it, _| it.lag),
+    ("stage_waiting", "Unhandled events that have passed the stage's upstream stages", |it, _| it.waiting),
+    ("stage_handled_total", "Events that the stage handled", |it, _| it.handled),
+    ("stage_withheld_total", "Events withheld from downstream stages", |it, _| it.withheld),
+    ("stage_failed_total", "Events that the stage dead-lettered", |it, _| it.failed),
+    ("stage_errors_total", "Failures of the stage, retried or not", |_, it| it.reading.errors),
+    ("stage_restarts_total", "Restarts of the stage", |_, it| it.reading.restarts),
+    ("stage_halted", "1 while the stage needs an operator to resume", |_, it| it.reading.is_halted.into()),
 ];
 
 pub(super) const GROUPS: [Metric<GroupStatus>; 7] = [
-    Metric { name: "group_lag", help: "Events that the group hasn't finished", read: |it| it.lag },
-    Metric { name: "group_pending", help: "Events that are with the group's workers", read: |it| it.pending },
-    Metric {
-        name: "group_waiting_workers",
-        help: "Pulls that are waiting for events",
-        read: |it| it.waiting_workers,
-    },
-    Metric {
-        name: "group_acknowledged_total",
-        help: "Events that workers acknowledged",
-        read: |it| it.acknowledged,
-    },
-    Metric {
-        name: "group_redeliveries_total",
-        help: "Deliveries of events that had been delivered before",
-        read: |it| it.redeliveries,
-    },
-    Metric { name: "group_dead_total", help: "Events that the group dead-lettered", read: |it| it.dead },
-    Metric {
-        name: "group_filtered_total",
-        help: "Events that upstream stages withheld from the group",
-        read: |it| it.filtered,
-    },
+    ("group_lag", "Events that the group hasn't finished", |it| it.lag),
+    ("group_pending", "Events that are with the group's workers", |it| it.pending),
+    ("group_waiting_workers", "Pulls that are waiting for events", |it| it.waiting_workers),
+    ("group_acknowledged_total", "Events that workers acknowledged", |it| it.acknowledged),
+    ("group_redeliveries_total", "Deliveries of events that had been delivered before", |it| it.redeliveries),
+    ("group_dead_total", "Events that the group dead-lettered", |it| it.dead),
+    ("group_filtered_total", "Events that upstream stages withheld from the group", |it| it.filtered),
 ];
 
 pub(super) const INPUTS: [Metric<InputStatus>; 4] = [
-    Metric { name: "input_events_total", help: "Events that the input published", read: |it| it.events },
-    Metric {
-        name: "input_skipped_total",
-        help: "Lines, rows or files that the input skipped",
-        read: |it| it.skipped,
-    },
-    Metric {
-        name: "input_problems",
-        help: "Files that the input can't read",
-        read: |it| it.problems.len() as u64,
-    },
-    Metric {
-        name: "input_available",
-        help: "0 while the input is blocked by an error or has failed",
-        read: |it| (!matches!(it.state, InputState::Waiting | InputState::Failed)).into(),
-    },
+    ("input_events_total", "Events that the input published", |it| it.events),
+    ("input_skipped_total", "Lines, rows or files that the input skipped", |it| it.skipped),
+    ("input_problems", "Files that the input can't read", |it| it.problems.len() as u64),
+    ("input_available", "0 while the input is blocked by an error or has failed", |it| {
+        (!matches!(it.state, InputState::Waiting | InputState::Failed)).into()
+    }),
 ];
 
 pub(super) const REPLICAS: [Metric<Replica>; 6] = [
-    Metric {
-        name: "replication_is_leader",
-        help: "1 while this server leads the pipeline",
-        read: |it| (it.status.role == Role::Leader).into(),
-    },
-    Metric {
-        name: "replication_has_leader",
-        help: "1 while this server knows of a leader",
-        read: |it| it.status.leader.is_some().into(),
-    },
-    Metric { name: "replication_epoch", help: "Increases with each new leader", read: |it| it.status.epoch },
-    Metric {
-        name: "replication_lag_events",
-        help: "Lag of this server's replica, in events",
-        read: |it| it.status.lag,
-    },
-    Metric {
-        name: "replication_voters",
-        help: "Replicas that count for the majority",
-        read: |it| it.details.voters.len() as u64,
-    },
-    Metric {
-        name: "replication_failovers_total",
-        help: "Changes of leader that this server has seen",
-        read: |it| it.details.failovers,
-    },
+    ("replication_is_leader", "1 while this server leads the pipeline", |it| {
+        (it.status.role == Role::Leader).into()
+    }),
+    ("replication_has_leader", "1 while this server knows of a leader", |it| {
+        it.status.leader.is_some().into()
+    }),
+    ("replication_epoch", "Increases with each new leader", |it| it.status.epoch),
+    ("replication_lag_events", "Lag of this server's replica, in events", |it| it.status.lag),
+    ("replication_voters", "Replicas that count for the majority", |it| it.details.voters.len() as u64),
+    ("replication_failovers_total", "Changes of leader that this server has seen", |it| it.details.failovers),
 ];
 
 pub(super) const SCRUBS: [Metric<Record>; 5] = [
-    Metric {
-        name: "scrub_checked_timestamp_seconds",
-        help: "When the last pass began that found no damage, or 0",
-        read: |it| {
-            it.checked_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map_or(0, |it| it.as_secs())
-        },
-    },
-    Metric {
-        name: "scrub_read_bytes_total",
-        help: "Bytes that the scrub has read",
-        read: |it| it.read_bytes,
-    },
-    Metric {
-        name: "scrub_uncompared_events",
-        help: "Events that the last pass couldn't compare with a replica",
-        read: |it| it.uncompared_events,
-    },
-    Metric { name: "scrub_repairs_total", help: "Repairs of the pipeline's files", read: |it| it.repairs },
-    Metric {
-        name: "scrub_damaged",
-        help: "1 while a file is damaged, or the replicas differ",
-        read: |it| (it.damage.is_some() || it.difference.is_some()).into(),
-    },
+    ("scrub_checked_timestamp_seconds", "When the last pass began that found no damage, or 0", |it| {
+        it.checked_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map_or(0, |it| it.as_secs())
+    }),
+    ("scrub_read_bytes_total", "Bytes that the scrub has read", |it| it.read_bytes),
+    ("scrub_uncompared_events", "Events that the last pass couldn't compare with a replica", |it| {
+        it.uncompared_events
+    }),
+    ("scrub_repairs_total", "Repairs of the pipeline's files", |it| it.repairs),
+    ("scrub_damaged", "1 while a file is damaged, or the replicas differ", |it| {
+        (it.damage.is_some() || it.difference.is_some()).into()
+    }),
 ];
