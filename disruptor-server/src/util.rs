@@ -1,7 +1,7 @@
-//! Shared helpers: the log, locks that ignore poisoning, and blocking work.
+//! Shared helpers: the log, locks that ignore poisoning, polling, and blocking work.
 
 use std::io::{self, Write};
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 pub(crate) use disruptor_engine::lock;
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -20,6 +20,23 @@ pub(crate) fn run_blocking<T>(call: impl FnOnce() -> T) -> T {
         Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread);
     // `block_in_place` panics in a single-threaded runtime.
     if is_multi_threaded { tokio::task::block_in_place(call) } else { call() }
+}
+
+/// Waits until `is_done` returns true, for at most `timeout`. Returns its last result.
+pub(crate) async fn poll_until(
+    timeout: Duration,
+    interval: Duration,
+    mut is_done: impl FnMut() -> bool,
+) -> bool {
+    // The first check usually succeeds, so the clock is read only after it.
+    let mut started = None;
+    while !is_done() {
+        if started.get_or_insert_with(Instant::now).elapsed() >= timeout {
+            return false;
+        }
+        tokio::time::sleep(interval).await;
+    }
+    true
 }
 
 /// Treats `NotFound` as a success, for removing or renaming a file that may not exist.

@@ -1,6 +1,6 @@
 //! Waits until this server has the committed events, for responses that depend on where a pipeline ends.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use disruptor_engine::{Sequence, Stream};
 
@@ -8,6 +8,7 @@ use super::lookup::find;
 use super::problem::ApiError;
 use crate::app::App;
 use crate::pipelines::Hosted;
+use crate::util::poll_until;
 
 /// How long a request waits for events that were published earlier to be committed.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +47,7 @@ pub(super) async fn make_linearizable(app: &App, hosted: &Hosted) -> Result<(), 
         if log == definition.name { None } else { app.pipelines.kinds().services.get(log).cloned() };
     let reached =
         || service.as_ref().map_or_else(|| hosted.pipeline.stream().committed(), |it| it.status().processed);
-    if wait_until(|| reached() >= end).await {
+    if poll_until(TIMEOUT, POLL_INTERVAL, || reached() >= end).await {
         return Ok(());
     }
     Err(unconfirmed(format!("this server has reached only sequence {} of {end} in `{log}`", reached())))
@@ -60,20 +61,8 @@ pub(super) fn unconfirmed(reason: impl ToString) -> ApiError {
 /// Waits until the events below `end` are committed, and fails after `TIMEOUT`. `end` is a closure, so that a
 /// caller can lower it if the stream becomes shorter during the wait.
 pub(super) async fn wait_for_commit(stream: &Stream, end: impl Fn() -> Sequence) -> Result<(), ApiError> {
-    if wait_until(|| stream.committed() >= end()).await {
+    if poll_until(TIMEOUT, POLL_INTERVAL, || stream.committed() >= end()).await {
         return Ok(());
     }
     Err(ApiError::later(format!("event {} isn't committed yet", stream.committed())))
-}
-
-/// Returns false after `TIMEOUT`.
-async fn wait_until(is_done: impl Fn() -> bool) -> bool {
-    let started = Instant::now();
-    while !is_done() {
-        if started.elapsed() >= TIMEOUT {
-            return false;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    true
 }

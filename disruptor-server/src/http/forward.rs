@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::header::{
@@ -17,7 +17,7 @@ use disruptor_cluster::replication::{Role, Status};
 use disruptor_engine::memory::Use;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use http_body_util::{BodyDataStream, BodyExt};
+use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::client::legacy::ResponseFuture;
@@ -33,6 +33,7 @@ use super::problem::ApiError;
 use super::{RULES, Shared, upgrade};
 use crate::app::App;
 use crate::cluster::Cluster;
+use crate::util::poll_until;
 
 /// Marks a request as forwarded. The value is the original client's address.
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("disruptor-forwarded-for");
@@ -194,24 +195,8 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
             None => app.pipelines.get(pipeline).is_some(),
         }
     };
-    wait_briefly(is_done_waiting).await;
+    poll_until(LEADER_TIMEOUT, LEADER_POLL_INTERVAL, is_done_waiting).await;
     status
-}
-
-/// Waits for at most [`LEADER_TIMEOUT`] until `check` returns true. Returns its last result.
-async fn wait_briefly(mut check: impl FnMut() -> bool) -> bool {
-    // The first check usually succeeds, so the clock is read only after it.
-    if check() {
-        return true;
-    }
-    let deadline = Instant::now() + LEADER_TIMEOUT;
-    while Instant::now() < deadline {
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-        if check() {
-            return true;
-        }
-    }
-    false
 }
 
 impl Leader {
@@ -334,7 +319,11 @@ impl Leader {
             let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
             leader.is_some_and(|leader| leader != self.node) && self.cluster.is_available(&self.pipeline)
         };
-        if wait_briefly(has_successor).await { failure.retry(Duration::ZERO) } else { failure }
+        if poll_until(LEADER_TIMEOUT, LEADER_POLL_INTERVAL, has_successor).await {
+            failure.retry(Duration::ZERO)
+        } else {
+            failure
+        }
     }
 
     /// Completes when the leader's response is no longer worth waiting for, and returns the reason: this
@@ -369,12 +358,9 @@ impl Leader {
 
     /// Gives the leader up to `DRAIN_TIMEOUT` to respond to the requests that it has accepted.
     async fn wait_for_last_responses(&self) {
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
         // A leader that has merely stepped down can still respond, but one that is gone can't. So stop early
         // if this server has lost its Raft connection to the leader.
-        while Instant::now() < deadline && !self.cluster.is_disconnected_from(&self.node) {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        poll_until(DRAIN_TIMEOUT, POLL_INTERVAL, || self.cluster.is_disconnected_from(&self.node)).await;
     }
 }
 
@@ -461,7 +447,7 @@ async fn pass_back(
         };
         Body::from(whole.to_bytes())
     } else {
-        Streamed { chunks: body.into_data_stream(), give_up, node }.into_body()
+        stream_back(body, node, give_up)
     };
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -469,54 +455,24 @@ async fn pass_back(
     Ok(response)
 }
 
-/// A leader's response of unknown length, such as the acks for NDJSON.
-struct Streamed {
-    chunks: BodyDataStream<Incoming>,
-    give_up: GiveUpSignal,
-    node: String,
-}
-
-/// What comes next from a leader's streamed body.
-enum Received {
-    Chunk(Bytes),
-    /// The body has broken off, or is no longer worth waiting for.
-    Failure {
-        reason: String,
-    },
-    End,
-}
-
-impl Streamed {
-    /// Passes the leader's body on, chunk by chunk. As on the leader, an error is reported as the last line.
-    fn into_body(self) -> Body {
-        // Each step yields some bytes and the next state. The state `None` ends the body after an error.
-        Body::from_stream(futures_util::stream::unfold(Some(self), async |state| {
-            let mut streamed = state?;
-            let received = streamed.receive().await;
-            let (bytes, next_state) = match received {
-                Received::Chunk(chunk) => (chunk, Some(streamed)),
-                Received::Failure { reason } => {
-                    let last_line = unanswered(&streamed.node, &reason).to_line();
-                    (Bytes::from(last_line), None)
-                }
-                Received::End => return None,
-            };
-            Some((Ok::<_, Infallible>(bytes), next_state))
-        }))
-    }
-
-    /// Waits for the next chunk of the leader's body, or for the reason why none will come.
-    async fn receive(&mut self) -> Received {
-        tokio::select! {
+/// Passes on a leader's body of unknown length, such as the acks for NDJSON, chunk by chunk. As on the
+/// leader, an error is reported as the last line.
+fn stream_back(body: Incoming, node: String, give_up: GiveUpSignal) -> Body {
+    // The state `None` ends the body after an error.
+    let state = Some((body.into_data_stream(), node, give_up));
+    Body::from_stream(futures_util::stream::unfold(state, async |state| {
+        let (mut chunks, node, mut give_up) = state?;
+        let received = tokio::select! {
             biased;
-            reason = &mut self.give_up => Received::Failure { reason: reason.to_owned() },
-            next = self.chunks.next() => match next {
-                Some(Ok(chunk)) => Received::Chunk(chunk),
-                Some(Err(error)) => Received::Failure { reason: root_cause(&error) },
-                None => Received::End,
-            },
-        }
-    }
+            reason = &mut give_up => Err(reason.to_owned()),
+            next = chunks.next() => next?.map_err(|error| root_cause(&error)),
+        };
+        let (bytes, state) = match received {
+            Ok(chunk) => (chunk, Some((chunks, node, give_up))),
+            Err(reason) => (Bytes::from(unanswered(&node, &reason).to_line()), None),
+        };
+        Some((Ok::<_, Infallible>(bytes), state))
+    }))
 }
 
 /// Whether this server uses TLS, but a request to `address` wouldn't.

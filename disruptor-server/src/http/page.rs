@@ -12,40 +12,46 @@ struct File {
     text: &'static str,
 }
 
-impl File {
-    const fn script(path: &'static str, text: &'static str) -> Self {
-        Self { path, media: "text/javascript; charset=utf-8", text }
-    }
+/// Lists the dashboard's files: the page, its style, and these scripts.
+macro_rules! files {
+    ($($script:literal),*) => {
+        &[
+            File { path: "/", media: "text/html; charset=utf-8", text: include_str!("../../page/index.html") },
+            File {
+                path: "/page/style.css",
+                media: "text/css; charset=utf-8",
+                text: include_str!("../../page/style.css"),
+            },
+            $(File {
+                path: concat!("/page/", $script),
+                media: "text/javascript; charset=utf-8",
+                text: include_str!(concat!("../../page/", $script)),
+            }),*
+        ]
+    };
 }
 
-/// The dashboard's files.
-const FILES: [File; 22] = [
-    File { path: "/", media: "text/html; charset=utf-8", text: include_str!("../../page/index.html") },
-    File {
-        path: "/page/style.css",
-        media: "text/css; charset=utf-8",
-        text: include_str!("../../page/style.css"),
-    },
-    File::script("/page/alerts.js", include_str!("../../page/alerts.js")),
-    File::script("/page/api.js", include_str!("../../page/api.js")),
-    File::script("/page/chart.js", include_str!("../../page/chart.js")),
-    File::script("/page/charts.js", include_str!("../../page/charts.js")),
-    File::script("/page/cluster.js", include_str!("../../page/cluster.js")),
-    File::script("/page/definition.js", include_str!("../../page/definition.js")),
-    File::script("/page/dialog.js", include_str!("../../page/dialog.js")),
-    File::script("/page/dom.js", include_str!("../../page/dom.js")),
-    File::script("/page/editor.js", include_str!("../../page/editor.js")),
-    File::script("/page/events.js", include_str!("../../page/events.js")),
-    File::script("/page/examples.js", include_str!("../../page/examples.js")),
-    File::script("/page/figures.js", include_str!("../../page/figures.js")),
-    File::script("/page/graph.js", include_str!("../../page/graph.js")),
-    File::script("/page/groups.js", include_str!("../../page/groups.js")),
-    File::script("/page/letters.js", include_str!("../../page/letters.js")),
-    File::script("/page/main.js", include_str!("../../page/main.js")),
-    File::script("/page/overview.js", include_str!("../../page/overview.js")),
-    File::script("/page/pipeline.js", include_str!("../../page/pipeline.js")),
-    File::script("/page/publish.js", include_str!("../../page/publish.js")),
-    File::script("/page/service.js", include_str!("../../page/service.js")),
+const FILES: &[File] = files![
+    "alerts.js",
+    "api.js",
+    "chart.js",
+    "charts.js",
+    "cluster.js",
+    "definition.js",
+    "dialog.js",
+    "dom.js",
+    "editor.js",
+    "events.js",
+    "examples.js",
+    "figures.js",
+    "graph.js",
+    "groups.js",
+    "letters.js",
+    "main.js",
+    "overview.js",
+    "pipeline.js",
+    "publish.js",
+    "service.js"
 ];
 
 /// The content security policy. The page may run only its own script, connect only to this server, and never
@@ -62,7 +68,7 @@ pub(super) fn is_static_file(path: &str) -> bool {
 /// Returns the routes of the page.
 pub(super) fn routes<S: Clone + Send + Sync + 'static>() -> Router<S> {
     let mut router = Router::new();
-    for File { path, media, text } in FILES {
+    for &File { path, media, text } in FILES {
         let headers: [(HeaderName, &str); 5] = [
             (CONTENT_TYPE, media),
             (CONTENT_SECURITY_POLICY, POLICY),
