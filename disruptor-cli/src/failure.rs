@@ -28,7 +28,8 @@ impl From<Code> for ExitCode {
 }
 
 /// Why a command failed.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("{text}")]
 pub(crate) struct CommandError {
     text: String,
     help: Option<String>,
@@ -177,10 +178,4 @@ fn hint(error: &Error) -> Option<String> {
         [] => hint.to_owned(),
         known => format!("{hint}, or choose from `{}`", known.join("`, `")),
     })
-}
-
-impl std::fmt::Display for CommandError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.text)
-    }
 }

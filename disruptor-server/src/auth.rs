@@ -3,12 +3,13 @@
 //! A token's *scope* is the list of pipelines that it is limited to. A *ticket* is a signed text that stands
 //! in for a token for a limited time. A *user's ticket* also names an end user of a service.
 
-use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use clap::ValueEnum;
+use derive_more::Display;
 use disruptor_api::Problem;
 use disruptor_service::Caller;
 use schemars::JsonSchema;
@@ -16,8 +17,11 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// What the holder of a token may do. Each role includes those before it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema, Display, ValueEnum,
+)]
 #[serde(rename_all = "snake_case")]
+#[display(rename_all = "snake_case")]
 pub enum Role {
     /// Read events, states and metrics.
     Read,
@@ -25,16 +29,6 @@ pub enum Role {
     Write,
     /// Also create, stop and delete pipelines.
     Admin,
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        })
-    }
 }
 
 /// Deserializes a SHA-256 in hexadecimal digits, and converts them to lower case.
@@ -179,17 +173,12 @@ fn repeated_token(token: &Token) -> Problem {
 pub(crate) fn random_secret() -> io::Result<String> {
     let mut random = [0; 32];
     File::open("/dev/urandom")?.read_exact(&mut random)?;
-    Ok(hexadecimal(&random))
+    Ok(hex::encode(random))
 }
 
 /// Returns the SHA-256 in hexadecimal digits.
 pub(crate) fn digest(secret: &[u8]) -> String {
-    hexadecimal(&Sha256::digest(secret))
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+    hex::encode(Sha256::digest(secret))
 }
 
 #[cfg(test)]

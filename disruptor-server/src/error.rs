@@ -36,8 +36,8 @@ pub enum Error {
         address: String,
     },
     /// The configuration is invalid.
-    #[error("{0}")]
-    Config(ConfigError),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
     /// The certificate or its key can't be used.
     #[error("cannot use {}: {error}", path.display())]
     Tls {
@@ -76,11 +76,5 @@ pub enum Error {
 impl From<Vec<disruptor_api::Problem>> for Error {
     fn from(problems: Vec<disruptor_api::Problem>) -> Self {
         Self::Config(ConfigError { problems })
-    }
-}
-
-impl From<ConfigError> for Error {
-    fn from(error: ConfigError) -> Self {
-        Self::Config(error)
     }
 }

@@ -3,7 +3,6 @@
 mod configuration;
 mod start;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,9 +29,11 @@ use start::{create_pipelines, log_failures, with_default_consistency};
 ///
 /// The server has its own tokio runtime, so it can be started, stopped and dropped anywhere, even inside
 /// another runtime.
+#[derive(derive_more::Debug)]
 pub struct Server {
     address: SocketAddr,
     /// `None` once the server stops.
+    #[debug(skip)]
     running: Option<Running>,
 }
 
@@ -46,12 +47,6 @@ struct Running {
     builder: Builder,
     /// Sends the last spans when it is dropped.
     traces: Option<Traces>,
-}
-
-impl fmt::Debug for Server {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Server").field("address", &self.address).finish_non_exhaustive()
-    }
 }
 
 impl Builder {

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use clap::{Subcommand, ValueEnum};
+use clap::Subcommand;
 use disruptor_engine::config::Document;
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
@@ -56,23 +56,12 @@ pub(crate) enum Config {
         /// The name of its holder
         name: String,
         /// What its holder may do
-        #[arg(long, value_enum, default_value_t = Allows::Write)]
-        role: Allows,
+        #[arg(long, value_enum, default_value_t = Role::Write)]
+        role: Role,
         /// Limit the token to this pipeline, or to a prefix followed by `*`; can be repeated
         #[arg(long = "pipeline", value_name = "NAME", value_delimiter = ',')]
         pipelines: Vec<String>,
     },
-}
-
-/// What the holder of a token may do.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Allows {
-    /// Read events, states and metrics
-    Read,
-    /// Also publish events
-    Write,
-    /// Also create, stop and delete pipelines
-    Admin,
 }
 
 impl Config {
@@ -141,12 +130,7 @@ fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>, Command
     Ok(rows)
 }
 
-fn token(shared: &Shared, name: String, role: Allows, pipelines: &[String]) -> Result<(), CommandError> {
-    let role = match role {
-        Allows::Read => Role::Read,
-        Allows::Write => Role::Write,
-        Allows::Admin => Role::Admin,
-    };
+fn token(shared: &Shared, name: String, role: Role, pipelines: &[String]) -> Result<(), CommandError> {
     let made = Token::generate(name, role);
     let (secret, entry) = made.map_err(|error| CommandError::new(Code::Failed, error.to_string()))?;
     if !pipelines.is_empty() {

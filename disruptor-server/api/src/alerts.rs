@@ -1,7 +1,5 @@
 //! Alerts: what is wrong, since when, and what to do about it.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 use serde_with::skip_serializing_none;
 
@@ -170,18 +168,4 @@ pub struct AlertOverrides {
 fn int64<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let number = Option::<i64>::deserialize(deserializer)?.map(u64::try_from).transpose();
     number.map_err(|_| serde::de::Error::custom("the number can't be negative"))
-}
-
-/// Prints as on the wire: `critical`.
-impl fmt::Display for AlertLevel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
-}
-
-/// Prints as on the wire: `no_progress`.
-impl fmt::Display for AlertKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }

@@ -98,25 +98,16 @@ pub enum Kind {
 }
 
 /// Why bytes aren't a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RecordError {
     /// The record is incomplete, or its checksum is wrong.
+    #[error("a record is incomplete, or its checksum is wrong")]
     Damaged,
     /// A newer version wrote the record.
+    #[error("a newer version of `disruptor` wrote a record that this version can't read")]
     Unknown,
 }
-
-impl std::fmt::Display for RecordError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self {
-            Self::Damaged => "a record is incomplete, or its checksum is wrong",
-            Self::Unknown => "a newer version of `disruptor` wrote a record that this version can't read",
-        })
-    }
-}
-
-impl std::error::Error for RecordError {}
 
 /// One record. Its [`Kind`] determines the meaning of the other fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -224,13 +224,6 @@ pub enum InputState {
     Unknown,
 }
 
-/// Prints as on the wire: `running`.
-impl std::fmt::Display for InputState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.serialize(f)
-    }
-}
-
 fn hundred() -> u32 {
     100
 }

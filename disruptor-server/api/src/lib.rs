@@ -15,6 +15,7 @@ pub mod backup;
 mod cluster;
 mod defaults;
 mod definition;
+mod display;
 mod error;
 mod events;
 mod groups;

@@ -1,7 +1,5 @@
 //! Services: replies to calls and queries, a service's status, and the requests of its operator.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_with::skip_serializing_none;
@@ -175,13 +173,6 @@ pub enum ServicePhase {
     #[default]
     #[serde(other)]
     Unknown,
-}
-
-/// Prints as on the wire: `live`.
-impl fmt::Display for ServicePhase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
-    }
 }
 
 /// The progress of a recovery.

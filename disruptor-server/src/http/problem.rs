@@ -14,8 +14,9 @@ use utoipa::{IntoResponses, ToSchema};
 use crate::pipelines::{self, OUTDATED};
 
 /// Why a request failed. It is boxed, so that results stay small.
-#[derive(Clone, Debug, Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, ToSchema, derive_more::From)]
 #[schema(as = Failure)] // the name in generated clients
+#[from(Refusal)]
 pub(crate) struct ApiError(Box<Refusal>);
 
 /// The default response of an operation, for statuses that it doesn't describe itself.
@@ -190,13 +191,6 @@ impl From<disruptor_decode::Error> for ApiError {
             _ => Self::bad_request(error.text),
         };
         failure.help_if_any(error.help)
-    }
-}
-
-impl From<Refusal> for ApiError {
-    /// Converts an error response from another server.
-    fn from(refusal: Refusal) -> Self {
-        Self(Box::new(refusal))
     }
 }
 

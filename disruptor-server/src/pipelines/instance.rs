@@ -1,7 +1,7 @@
 //! The id that distinguishes a pipeline from earlier and later ones with the same name.
 
 use std::path::Path;
-use std::{fmt, fs, io};
+use std::{fs, io};
 
 use disruptor_api::Definition;
 use disruptor_engine::files;
@@ -10,10 +10,12 @@ use disruptor_engine::files;
 const FILE: &str = "instance";
 
 /// A random number that a pipeline gets when it is created.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Instance {
+    #[display("l{_0:x}")]
     Local(u64),
     /// The id in the cluster's list, which all replicas share.
+    #[display("r{_0:x}")]
     Replicated(u64),
 }
 
@@ -66,14 +68,5 @@ impl Original {
     pub(crate) fn is_replaced_by(&self, current: Option<Instance>) -> bool {
         let (Some(original), Some(current)) = (self.instance, current) else { return false };
         original.contradicts(current)
-    }
-}
-
-impl fmt::Display for Instance {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Local(number) => write!(f, "l{number:x}"),
-            Self::Replicated(number) => write!(f, "r{number:x}"),
-        }
     }
 }

@@ -35,29 +35,22 @@ pub(crate) struct QueryLimits {
     pub(crate) arrived: Instant,
 }
 
-/// What an operator can tell a service to do.
-#[derive(Clone, Debug)]
+/// What an operator can tell a service to do. `Display` describes the completed action, for the
+/// server's log.
+#[derive(Clone, Debug, derive_more::Display)]
 pub(crate) enum Action {
+    #[display("skipped sequence {_0}")]
     Skip(Sequence),
+    #[display("accepted the divergence at sequence {_0}")]
     AcceptDivergence(Sequence),
+    #[display("restarted the service")]
     Restart,
+    #[display("took a snapshot")]
     Snapshot,
+    #[display("upgraded the service to version {_0}")]
     Upgrade(u32),
+    #[display("resumed the channel to `{}`", _0.escape_debug())]
     ResumeChannel(String),
-}
-
-/// Describes the completed action, for the server's log.
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Skip(sequence) => write!(f, "skipped sequence {sequence}"),
-            Self::AcceptDivergence(sequence) => write!(f, "accepted the divergence at sequence {sequence}"),
-            Self::Restart => f.write_str("restarted the service"),
-            Self::Snapshot => f.write_str("took a snapshot"),
-            Self::Upgrade(version) => write!(f, "upgraded the service to version {version}"),
-            Self::ResumeChannel(target) => write!(f, "resumed the channel to `{}`", target.escape_debug()),
-        }
-    }
 }
 
 /// A [`Served`](crate::Served) service with its types erased. Most methods forward to the

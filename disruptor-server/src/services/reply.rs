@@ -50,7 +50,7 @@ impl Replied {
 }
 
 /// Why a call or a query has no reply.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(crate) enum RequestError {
     /// The body can't be parsed.
     Invalid(String),
@@ -60,13 +60,8 @@ pub(crate) enum RequestError {
     Stopping,
     /// The memory budget has had no room for the answer to a query.
     NoMemory,
+    #[from]
     Service(CallError),
     /// The reply for this sequence can't be serialized.
     Reply(Sequence, BoxError),
-}
-
-impl From<CallError> for RequestError {
-    fn from(error: CallError) -> Self {
-        Self::Service(error)
-    }
 }

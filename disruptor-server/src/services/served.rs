@@ -1,7 +1,6 @@
 //! A service with the conversions between HTTP bodies and its own types.
 
 use std::any::TypeId;
-use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -87,11 +86,14 @@ struct AddedQuery<D: Declaration> {
 ///     Server::builder().service("counter", counter).main()
 /// }
 /// ```
+#[derive(derive_more::Debug)]
 #[must_use = "pass it to `Builder::service`"]
 pub struct Served<D: Declaration> {
     service: Service<D>,
+    #[debug(skip)]
     formats: Arc<Formats<D>>,
     /// The queries in the order in which they were added.
+    #[debug(skip)]
     queries: Vec<AddedQuery<D>>,
 }
 
@@ -317,12 +319,6 @@ impl<D: Declaration> Served<D> {
         });
         self.queries.push(AddedQuery { name, start, schemas: None });
         self
-    }
-}
-
-impl<D: Declaration> fmt::Debug for Served<D> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Served").field("service", &self.service).finish_non_exhaustive()
     }
 }
 

@@ -16,7 +16,6 @@ mod check;
 mod tests;
 
 use std::convert::Infallible;
-use std::fmt;
 
 /// As a query's `after`, makes the query see every call that was answered before, on any server.
 pub const LINEARIZABLE: i64 = -2;
@@ -472,18 +471,24 @@ impl<'a> Iterator for Frames<'a> {
 }
 
 /// Why bytes aren't a frame. It prints as the cause.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{fault}")]
 pub struct Malformed {
     offset: usize,
     fault: Fault,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum Fault {
+    #[error("a frame's length has {LENGTH_BYTES} bytes, but the message has only {bytes} more")]
     NoLength { bytes: usize },
+    #[error("the frame's length is {length}, but the message has only {bytes} more bytes")]
     Cut { length: usize, bytes: usize },
+    #[error("the frame's length is 0, so it has no kind")]
     Empty,
+    #[error("the frame of kind {kind} ends within its `{field}`")]
     Short { kind: u8, field: &'static str },
+    #[error("the query's name isn't UTF-8")]
     Name,
 }
 
@@ -507,21 +512,3 @@ impl Malformed {
         }
     }
 }
-
-impl fmt::Display for Malformed {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.fault {
-            Fault::NoLength { bytes } => {
-                write!(f, "a frame's length has {LENGTH_BYTES} bytes, but the message has only {bytes} more")
-            }
-            Fault::Cut { length, bytes } => {
-                write!(f, "the frame's length is {length}, but the message has only {bytes} more bytes")
-            }
-            Fault::Empty => f.write_str("the frame's length is 0, so it has no kind"),
-            Fault::Short { kind, field } => write!(f, "the frame of kind {kind} ends within its `{field}`"),
-            Fault::Name => f.write_str("the query's name isn't UTF-8"),
-        }
-    }
-}
-
-impl std::error::Error for Malformed {}

@@ -57,23 +57,18 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const FIRST_APPLICATION_CLOSE_CODE: u16 = 4000;
 
 /// Why a connection ends.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(super) enum End {
     /// The client has closed the connection, or doesn't read.
     Gone,
     Idle,
+    #[from]
     Failed(ApiError),
 }
 
 impl End {
     pub(super) fn stopping() -> Self {
         ApiError::later("the server is stopping").into()
-    }
-}
-
-impl From<ApiError> for End {
-    fn from(failure: ApiError) -> Self {
-        Self::Failed(failure)
     }
 }
 
