@@ -194,20 +194,6 @@ impl Error {
         self
     }
 
-    /// Shifts the error's line number by the lines that earlier requests sent, so that it refers to the whole
-    /// input.
-    #[must_use]
-    pub fn after_lines(mut self, lines: u64) -> Self {
-        if let Self::Refused(refusal) = &mut self
-            && let Some(rest) = refusal.detail.strip_prefix("line ")
-            && let Some(end) = rest.find(|character: char| !character.is_ascii_digit())
-            && let Ok(line) = rest[..end].parse::<u64>()
-        {
-            refusal.detail = format!("line {}{}", line + lines, &rest[end..]);
-        }
-        self
-    }
-
     /// Whether the server is unreachable or busy, so that a retry can succeed.
     #[must_use]
     pub fn is_temporary(&self) -> bool {

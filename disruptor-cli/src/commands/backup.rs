@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::arguments::Shared;
 use crate::client;
 use crate::failure::{Code, CommandError};
-use crate::output::{plain, show};
+use crate::output::{count, plain, show};
 
 /// How long a backup or a restore waits for a restart or a failover.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -113,10 +113,6 @@ fn row(pipeline: &BackedUpPipeline) -> Value {
     })
 }
 
-fn count(pipelines: usize) -> String {
-    format!("{pipelines} pipeline{}", if pipelines == 1 { "" } else { "s" })
-}
-
 fn print_error(pipeline: &str, error: &Error) {
     let failure = CommandError::new(Code::Failed, plain(&format!("pipeline `{pipeline}`: {}", error.text())));
     error.help().into_iter().fold(failure, |failure, help| failure.help(plain(help))).print();
@@ -145,15 +141,18 @@ impl Take {
         let (number, bytes) = (report.number, report.written_bytes);
         if !report.failures.is_empty() {
             let names = Vec::from_iter(report.failures.iter().map(|(name, _)| format!("`{}`", plain(name))));
-            let text =
-                format!("backup {number} has no new copy of {}: {}", count(names.len()), names.join(", "));
+            let text = format!(
+                "backup {number} has no new copy of {}: {}",
+                count(names.len() as u64, "pipeline"),
+                names.join(", ")
+            );
             return Err(
                 CommandError::new(Code::Failed, text).help("fix the errors above, and take the backup again")
             );
         }
         anstream::eprintln!(
             "backup {number} is complete: {}, {bytes} new bytes",
-            count(report.pipelines.len())
+            count(report.pipelines.len() as u64, "pipeline")
         );
         shown
     }
@@ -215,7 +214,11 @@ impl Restore {
         let names = HashSet::<String>::from_iter(names);
         let restored = selected.iter().filter(|pipeline| names.contains(pipeline.name()));
         let shown = show(shared.output, &restored.map(|pipeline| row(pipeline)).collect(), COLUMNS);
-        anstream::eprintln!("restored {} from backup {}", count(names.len()), backup.number());
+        anstream::eprintln!(
+            "restored {} from backup {}",
+            count(names.len() as u64, "pipeline"),
+            backup.number()
+        );
         for skipped in selected.iter().filter(|it| !names.contains(it.name())) {
             anstream::eprintln!("skipped `{}`, because it exists", plain(skipped.name()));
             if self.data.is_none() {
@@ -302,10 +305,10 @@ impl Verify {
         if damaged > 0 {
             return Err(CommandError::new(
                 Code::Failed,
-                format!("backup {number} can't restore {}", count(damaged)),
+                format!("backup {number} can't restore {}", count(damaged as u64, "pipeline")),
             ));
         }
-        anstream::eprintln!("backup {number} is intact: {}", count(selected.len()));
+        anstream::eprintln!("backup {number} is intact: {}", count(selected.len() as u64, "pipeline"));
         shown
     }
 }

@@ -79,8 +79,7 @@ struct Context<'a> {
 
 /// Whether an input may have this name, which is also part of a file name.
 pub(crate) fn is_valid_name(name: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
-    (1..=100).contains(&name.len()) && name.bytes().all(is_plain)
+    name.len() <= 100 && crate::services::is_plain_name(name)
 }
 
 /// Returns the errors in an input's definition, with pointers relative to it.

@@ -70,9 +70,7 @@ impl Embedded {
     pub(crate) fn check_names(&self) -> Result<(), ConfigError> {
         let mut problems = Vec::new();
         for (index, name) in self.names().enumerate() {
-            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-            let is_valid = (1..=100).contains(&name.len()) && name.bytes().all(is_plain);
-            if !is_valid {
+            if name.len() > 100 || !crate::services::is_plain_name(name) {
                 let text = format!("`{}` can't be the name of a monitor or an engine", name.escape_debug());
                 problems.push(Problem::new(text).help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
             } else if self.names().take(index).any(|earlier| earlier == name) {
