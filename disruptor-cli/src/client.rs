@@ -9,7 +9,7 @@ use disruptor_client::{Builder, Error, Pipeline};
 
 use crate::arguments::Shared;
 use crate::contexts::Target;
-use crate::failure::CommandError;
+use crate::failure::Result;
 
 /// How long a command that changes data retries while the server is unreachable or busy.
 pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -26,7 +26,7 @@ pub(crate) fn new_id() -> String {
 pub(crate) fn send_keyed<T>(
     shared: &Shared,
     send: impl Fn(&Client) -> Result<T, Error>,
-) -> Result<Result<T, Error>, CommandError> {
+) -> Result<Result<T, Error>> {
     Ok(match send(&connect(shared)?) {
         Err(first) if first.status() == Some(429) => send(&connect_with_retries(shared, RETRY_TIMEOUT)?),
         // A 504 means that the command's own timeout has passed.
@@ -39,12 +39,12 @@ pub(crate) fn send_keyed<T>(
 }
 
 /// Returns a client that doesn't retry, so that the command fails on the first error.
-pub(crate) fn connect(shared: &Shared) -> Result<Client, CommandError> {
+pub(crate) fn connect(shared: &Shared) -> Result<Client> {
     Ok(builder(&Target::of(shared)?).build()?)
 }
 
 /// Returns a client that retries for this long while the server is restarting or busy.
-pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Result<Client, CommandError> {
+pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Result<Client> {
     // An outage causes several retries, but is reported only once.
     let last = Mutex::new(None::<Instant>);
     let tell = move |error: &Error| {
@@ -57,11 +57,7 @@ pub(crate) fn connect_with_retries(shared: &Shared, retry_for: Duration) -> Resu
 }
 
 /// Returns a pipeline handle whose calls are retried during outages. A wrong name or URL fails immediately.
-pub(crate) fn pipeline_with_retries(
-    shared: &Shared,
-    name: &str,
-    retry_for: Duration,
-) -> Result<Pipeline, CommandError> {
+pub(crate) fn pipeline_with_retries(shared: &Shared, name: &str, retry_for: Duration) -> Result<Pipeline> {
     match connect(shared)?.pipeline(name).get() {
         Err(error) if error.status() != Some(429) => Err(error.into()),
         _ => Ok(connect_with_retries(shared, retry_for)?.pipeline(name)),

@@ -9,7 +9,7 @@ use disruptor_engine::files;
 use serde::{Deserialize, Serialize};
 
 use crate::arguments::Shared;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 
 /// The URL that is used when nothing selects a server.
 const DEFAULT_URL: &str = "http://127.0.0.1:8080";
@@ -49,7 +49,7 @@ pub(crate) struct Target {
 }
 
 /// Returns the file with the contexts.
-pub(crate) fn path() -> Result<PathBuf, CommandError> {
+pub(crate) fn path() -> Result<PathBuf> {
     let folder = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|folder| folder.is_absolute());
     let configuration = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")));
     let configuration = configuration.ok_or_else(|| {
@@ -61,7 +61,7 @@ pub(crate) fn path() -> Result<PathBuf, CommandError> {
 
 impl Contexts {
     /// Reads all contexts. Without a file there are none.
-    pub(crate) fn read() -> Result<Self, CommandError> {
+    pub(crate) fn read() -> Result<Self> {
         match path() {
             Ok(path) => Self::read_from(&path),
             // If there is no configuration directory, there are no contexts. That is only an error for
@@ -70,7 +70,7 @@ impl Contexts {
         }
     }
 
-    fn read_from(path: &Path) -> Result<Self, CommandError> {
+    fn read_from(path: &Path) -> Result<Self> {
         let wrong = |reason: &dyn std::fmt::Display| {
             CommandError::usage(format!("cannot read {}: {reason}", path.display()))
                 .help("correct the file, or remove it and use `disruptor login` again")
@@ -83,11 +83,11 @@ impl Contexts {
     }
 
     /// Writes all contexts to a file. Only the user can read the file, because it contains tokens.
-    pub(crate) fn write(&self) -> Result<(), CommandError> {
+    pub(crate) fn write(&self) -> Result {
         self.write_to(&path()?)
     }
 
-    fn write_to(&self, path: &Path) -> Result<(), CommandError> {
+    fn write_to(&self, path: &Path) -> Result {
         let write = || {
             let folder = path.parent().unwrap_or(Path::new("."));
             fs::create_dir_all(folder)?;
@@ -98,7 +98,7 @@ impl Contexts {
         write().map_err(failed)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Result<&Context, CommandError> {
+    pub(crate) fn get(&self, name: &str) -> Result<&Context> {
         self.contexts.get(name).ok_or_else(|| {
             let known: Vec<_> = self.contexts.keys().map(String::as_str).collect();
             let help = if known.is_empty() {
@@ -113,14 +113,11 @@ impl Contexts {
 
 impl Target {
     /// Resolves the options, environment variables and contexts to one server.
-    pub(crate) fn of(shared: &Shared) -> Result<Self, CommandError> {
+    pub(crate) fn of(shared: &Shared) -> Result<Self> {
         Self::choose(shared, Contexts::read)
     }
 
-    fn choose(
-        shared: &Shared,
-        contexts: impl FnOnce() -> Result<Contexts, CommandError>,
-    ) -> Result<Self, CommandError> {
+    fn choose(shared: &Shared, contexts: impl FnOnce() -> Result<Contexts>) -> Result<Self> {
         let origin = |option: &str| {
             if shared.is_typed(option) {
                 format!("--{option}")

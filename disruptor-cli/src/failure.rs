@@ -27,6 +27,8 @@ impl From<Code> for ExitCode {
     }
 }
 
+pub(crate) type Result<T = (), E = CommandError> = std::result::Result<T, E>;
+
 /// Why a command failed.
 #[derive(Debug, derive_more::Display)]
 #[display("{text}")]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::client::Client;
-use crate::error::{Error, without_credentials};
+use crate::error::{Error, Result, without_credentials};
 use crate::http::{Http, Settings, Token};
 use crate::state::ConnectionState;
 
@@ -34,7 +34,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails like [`Builder::build`].
-    pub fn new(url: impl AsRef<str>) -> Result<Self, Error> {
+    pub fn new(url: impl AsRef<str>) -> Result<Self> {
         Self::builder(url).build()
     }
 
@@ -127,7 +127,7 @@ impl Builder {
     ///
     /// # Errors
     /// Returns [`Error::Settings`] if the URL or the certificates are invalid.
-    pub fn build(self) -> Result<Client, Error> {
+    pub fn build(self) -> Result<Client> {
         Ok(Client { http: Arc::new(Http::new(self.0)?), connections: Arc::default() })
     }
 }

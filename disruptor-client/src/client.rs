@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::connection::Connections;
 use crate::definition::Definition;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::{Call, Http};
 
 /// A client of one server. Clones share its connections.
@@ -28,7 +28,7 @@ impl Client {
     }
 
     /// Returns the status of each pipeline.
-    pub fn pipelines(&self) -> Result<Vec<PipelineStatus>, Error> {
+    pub fn pipelines(&self) -> Result<Vec<PipelineStatus>> {
         self.http.json(&Call::new("GET /api/v1/disruptor", &[]))
     }
 
@@ -37,45 +37,45 @@ impl Client {
     /// # Errors
     /// Returns [`Error::Refused`] if the definition is invalid, listing all its errors, or if the pipeline
     /// exists with a different definition.
-    pub fn create(&self, definition: &Definition) -> Result<PipelineDetails, Error> {
+    pub fn create(&self, definition: &Definition) -> Result<PipelineDetails> {
         self.create_from(serde_json::to_vec(definition).map_err(Error::data)?)
     }
 
     /// Like [`create`](Self::create), but takes a definition in YAML or JSON.
-    pub fn create_from(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails, Error> {
+    pub fn create_from(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails> {
         self.http
             .json(&Call::new("POST /api/v1/disruptor", &[]).body("text/plain", text.as_ref()).idempotent())
     }
 
     /// Returns the errors of a definition in YAML or JSON, without creating a pipeline.
-    pub fn validate(&self, text: impl AsRef<[u8]>) -> Result<Vec<Problem>, Error> {
+    pub fn validate(&self, text: impl AsRef<[u8]>) -> Result<Vec<Problem>> {
         let call = Call::new("POST /api/v1/validate", &[]).body("text/plain", text.as_ref()).idempotent();
         self.http.json::<Validity>(&call).map(|validity| validity.problems)
     }
 
     /// Returns the server's version. If the server uses tokens, this call requires one, so it also serves to
     /// check the token.
-    pub fn version(&self) -> Result<Version, Error> {
+    pub fn version(&self) -> Result<Version> {
         self.http.json(&Call::new("GET /api/v1/version", &[]))
     }
 
     /// Returns the status of each agent, if the server is embedded in a program with agents.
-    pub fn agents(&self) -> Result<Vec<AgentStatus>, Error> {
+    pub fn agents(&self) -> Result<Vec<AgentStatus>> {
         self.http.json(&Call::new("GET /api/v1/agents", &[]))
     }
 
     /// Restarts an agent with all its workers, once it has handled the messages that it has already received.
-    pub fn restart_agent(&self, name: &str) -> Result<(), Error> {
+    pub fn restart_agent(&self, name: &str) -> Result {
         self.http.fetch(&Call::new("POST /api/v1/agents/{agent}/restart", &[name])).map(drop)
     }
 
     /// Reads JSON from any path, such as a route that is newer than this client.
-    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
+    pub fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         self.http.json(&Call::raw("GET", path.to_owned()))
     }
 
     /// Posts JSON to any path. The request isn't retried if it may have had an effect.
-    pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T, Error> {
+    pub fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
         let body = crate::json::to_vec(body)?;
         self.http.json(&Call::raw("POST", path.to_owned()).body("application/json", &body))
     }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use disruptor_api::{DeadLetter, Published};
 use serde::Serialize;
 
-use crate::error::Error;
+use crate::error::Result;
 use crate::http::Call;
 use crate::pipeline::Pipeline;
 
@@ -18,25 +18,25 @@ impl Pipeline {
 
     /// Makes a group deliver the event of one of its dead letters again. Nothing is published, so stages,
     /// readers and other groups don't see the event twice. This is idempotent.
-    pub fn retry(&self, number: u64) -> Result<Published, Error> {
+    pub fn retry(&self, number: u64) -> Result<Published> {
         self.client.http.json(&self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}/retry", number))
     }
 
     /// Republishes a dead letter's event, for the stage or group that failed and those after it. The event is
     /// republished only once. For a group's dead letter, prefer [`retry`](Self::retry).
-    pub fn resend(&self, number: u64) -> Result<Published, Error> {
+    pub fn resend(&self, number: u64) -> Result<Published> {
         self.client.http.json(&self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number))
     }
 
     /// Like [`resend`](Self::resend), but replaces the event's data.
-    pub fn resend_with<T: Serialize + ?Sized>(&self, number: u64, data: &T) -> Result<Published, Error> {
+    pub fn resend_with<T: Serialize + ?Sized>(&self, number: u64, data: &T) -> Result<Published> {
         let data = crate::json::to_vec(data)?;
         let call = self.letter("POST /api/v1/disruptor/{pipeline}/dead/{number}", number);
         self.client.http.json(&call.body("application/json", &data))
     }
 
     /// Marks a dead letter as done. It can still be resent.
-    pub fn dismiss(&self, number: u64) -> Result<(), Error> {
+    pub fn dismiss(&self, number: u64) -> Result {
         self.client
             .http
             .fetch(&self.letter("DELETE /api/v1/disruptor/{pipeline}/dead/{number}", number))
@@ -78,7 +78,7 @@ impl DeadLetters {
         Self { with_done: true, ..self }
     }
 
-    fn fetch(&mut self) -> Result<(), Error> {
+    fn fetch(&mut self) -> Result {
         let call = self.pipeline.call("GET /api/v1/disruptor/{pipeline}/dead").query(&[
             ("from", Some(self.from.to_string())),
             ("stage", self.stage.clone()),
@@ -96,7 +96,7 @@ impl DeadLetters {
 }
 
 impl Iterator for DeadLetters {
-    type Item = Result<DeadLetter, Error>;
+    type Item = Result<DeadLetter>;
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.ready.is_empty()

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use disruptor_api::{Code, Refusal};
 
+pub(crate) type Result<T = (), E = Error> = std::result::Result<T, E>;
+
 /// Why a call failed. When displayed, the error has its hint on a second line.
 #[derive(Clone, Debug)]
 #[non_exhaustive]

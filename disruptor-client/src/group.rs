@@ -9,7 +9,7 @@ use disruptor_api::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::Call;
 use crate::pipeline::Pipeline;
 
@@ -30,7 +30,7 @@ impl Pipeline {
     }
 
     /// Returns the pipeline's consumer groups.
-    pub fn groups(&self) -> Result<Vec<GroupStatus>, Error> {
+    pub fn groups(&self) -> Result<Vec<GroupStatus>> {
         let list: GroupList = self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/groups"))?;
         Ok(list.groups)
     }
@@ -38,22 +38,22 @@ impl Pipeline {
 
 impl Group {
     /// Creates the group, or changes its settings. An existing group keeps its progress.
-    pub fn create(&self, settings: &GroupSettings) -> Result<GroupStatus, Error> {
+    pub fn create(&self, settings: &GroupSettings) -> Result<GroupStatus> {
         self.send("PUT /api/v1/disruptor/{pipeline}/groups/{group}", settings)
     }
 
     /// Returns the group's settings and state.
-    pub fn status(&self) -> Result<GroupStatus, Error> {
+    pub fn status(&self) -> Result<GroupStatus> {
         self.pipeline.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/groups/{group}"))
     }
 
     /// Deletes the group. Its dead letters stay.
-    pub fn delete(&self) -> Result<(), Error> {
+    pub fn delete(&self) -> Result {
         self.pipeline.client.http.delete(&self.call("DELETE /api/v1/disruptor/{pipeline}/groups/{group}"))
     }
 
     /// Moves the group to an earlier or a later event. Every event from `start` on is delivered again.
-    pub fn rewind(&self, start: GroupStart) -> Result<GroupStatus, Error> {
+    pub fn rewind(&self, start: GroupStart) -> Result<GroupStatus> {
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/rewind", &build!(Rewind { start }))
     }
 
@@ -62,7 +62,7 @@ impl Group {
     /// # Errors
     /// If an event's data isn't a `T`, the whole pull fails, and its events are delivered again after the
     /// group's `ack_wait`. To reject such events one by one, pull [`serde_json::Value`]s.
-    pub fn pull<T: DeserializeOwned>(&self, max: usize, wait: Duration) -> Result<Pulled<T>, Error> {
+    pub fn pull<T: DeserializeOwned>(&self, max: usize, wait: Duration) -> Result<Pulled<T>> {
         let query = [("max", Some(max.to_string())), ("wait", Some(wait.as_secs_f64().to_string()))];
         let mut call = self.call("POST /api/v1/disruptor/{pipeline}/groups/{group}/pull").query(&query);
         call.extra_time = wait;
@@ -70,18 +70,13 @@ impl Group {
     }
 
     /// Finishes events. When this returns, the group never delivers them again.
-    pub fn ack(&self, sequences: &[i64], lease: u64) -> Result<Accepted, Error> {
+    pub fn ack(&self, sequences: &[i64], lease: u64) -> Result<Accepted> {
         let body = build!(Ack { sequences: sequences.to_vec(), lease });
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/ack", &body)
     }
 
     /// Gives the worker more time: `ack_wait` from now on, or else the group's `ack_wait`.
-    pub fn extend(
-        &self,
-        sequences: &[i64],
-        lease: u64,
-        ack_wait: Option<Duration>,
-    ) -> Result<Accepted, Error> {
+    pub fn extend(&self, sequences: &[i64], lease: u64, ack_wait: Option<Duration>) -> Result<Accepted> {
         let body =
             build!(Extension { sequences: sequences.to_vec(), lease, ack_wait: ack_wait.map(TimeSpan) });
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/extend", &body)
@@ -89,13 +84,7 @@ impl Group {
 
     /// Returns events, so that they are delivered again after `delay`. This counts as a failed attempt. If it
     /// was the last attempt, the dead letter shows `reason`.
-    pub fn nack(
-        &self,
-        sequences: &[i64],
-        lease: u64,
-        delay: Duration,
-        reason: &str,
-    ) -> Result<Accepted, Error> {
+    pub fn nack(&self, sequences: &[i64], lease: u64, delay: Duration, reason: &str) -> Result<Accepted> {
         let (delay, reason) = (Some(TimeSpan(delay)), Some(reason.to_owned()));
         let body = build!(Nack { sequences: sequences.to_vec(), lease, delay, reason });
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/nack", &body)
@@ -103,13 +92,13 @@ impl Group {
 
     /// Like [`nack`](Self::nack), but each event waits for 1 s after its first failure, and four times as
     /// long after each further failure, up to 5 minutes. A short outage then doesn't use up its attempts.
-    pub fn nack_with_backoff(&self, sequences: &[i64], lease: u64, reason: &str) -> Result<Accepted, Error> {
+    pub fn nack_with_backoff(&self, sequences: &[i64], lease: u64, reason: &str) -> Result<Accepted> {
         let body = build!(Nack { sequences: sequences.to_vec(), lease, reason: Some(reason.to_owned()) });
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/nack", &body)
     }
 
     /// Turns events into dead letters at once.
-    pub fn reject(&self, sequences: &[i64], lease: u64, reason: &str) -> Result<Accepted, Error> {
+    pub fn reject(&self, sequences: &[i64], lease: u64, reason: &str) -> Result<Accepted> {
         let body =
             build!(Rejection { sequences: sequences.to_vec(), lease, reason: Some(reason.to_owned()) });
         self.send("POST /api/v1/disruptor/{pipeline}/groups/{group}/reject", &body)
@@ -119,7 +108,7 @@ impl Group {
         Call::new(route, &[&self.pipeline.name, &self.name]).idempotent()
     }
 
-    fn send<T: DeserializeOwned>(&self, route: &'static str, body: &impl Serialize) -> Result<T, Error> {
+    fn send<T: DeserializeOwned>(&self, route: &'static str, body: &impl Serialize) -> Result<T> {
         let body = serde_json::to_vec(body).map_err(Error::data)?;
         self.pipeline.client.http.json(&self.call(route).body("application/json", &body))
     }

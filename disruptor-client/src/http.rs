@@ -16,7 +16,7 @@ use ureq::http::{Request, Response, Uri};
 use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, Body, BodyReader, Proxy, SendBody, Timeout};
 
-use crate::error::{Error, without_credentials};
+use crate::error::{Error, Result, without_credentials};
 use crate::fork::Maker;
 use crate::instance::LastInstance;
 use crate::state::ConnectionState;
@@ -156,7 +156,7 @@ impl<'a> Call<'a> {
 pub(crate) type HttpResponse = Response<Body>;
 
 impl Http {
-    pub(crate) fn new(mut settings: Settings) -> Result<Self, Error> {
+    pub(crate) fn new(mut settings: Settings) -> Result<Self> {
         let uri = complete_url(&mut settings.url)?;
         settings.other_urls.iter_mut().try_for_each(|url| complete_url(url).map(drop))?;
         // Requests to this machine bypass any proxy.
@@ -190,7 +190,7 @@ impl Http {
     }
 
     /// Returns the value of the header `Authorization`.
-    pub(crate) fn authorization(&self) -> Result<Option<String>, Error> {
+    pub(crate) fn authorization(&self) -> Result<Option<String>> {
         let token = match &self.settings.token {
             Token::None => return Ok(None),
             Token::Fixed(token) => token.clone(),
@@ -206,7 +206,7 @@ impl Http {
     }
 
     /// Sends a request once.
-    pub(crate) fn attempt(&self, call: &Call<'_>) -> Result<HttpResponse, Error> {
+    pub(crate) fn attempt(&self, call: &Call<'_>) -> Result<HttpResponse> {
         let response = self.attempt_unchecked(call)?;
         call.instance.iter().for_each(|instance| instance.update(&response));
         self.check(response)
@@ -214,7 +214,7 @@ impl Http {
 
     /// Sends a request to the server, following redirects to the cluster's leader. Any HTTP status counts as
     /// success.
-    pub(crate) fn attempt_unchecked(&self, call: &Call<'_>) -> Result<HttpResponse, Error> {
+    pub(crate) fn attempt_unchecked(&self, call: &Call<'_>) -> Result<HttpResponse> {
         let leader = || self.leader.lock().unwrap_or_else(PoisonError::into_inner);
         // Cluster commands, such as a promotion, and these service commands act on the server that receives
         // them. They must therefore never be sent to the cached leader.
@@ -246,7 +246,7 @@ impl Http {
 
     /// Sends a request once, and streams its body from a reader. Redirects aren't followed.
     #[cfg(unix)] // for backups
-    pub(crate) fn upload(&self, call: &Call<'_>, body: &mut dyn Read) -> Result<HttpResponse, Error> {
+    pub(crate) fn upload(&self, call: &Call<'_>, body: &mut dyn Read) -> Result<HttpResponse> {
         self.check(self.attempt_at(&format!("{}{}", self.settings.url, call.path), call, Some(body))?)
     }
 
@@ -255,7 +255,7 @@ impl Http {
         url: &str,
         call: &Call<'_>,
         streamed: Option<&mut dyn Read>,
-    ) -> Result<HttpResponse, Error> {
+    ) -> Result<HttpResponse> {
         let mut request = Request::builder().method(call.method).uri(url);
         for (name, value) in &call.headers {
             request = request.header(*name, *value);
@@ -279,7 +279,7 @@ impl Http {
     }
 
     /// Returns the URL to which a response redirects.
-    pub(crate) fn redirected<B>(&self, from: &str, response: &Response<B>) -> Result<String, Error> {
+    pub(crate) fn redirected<B>(&self, from: &str, response: &Response<B>) -> Result<String> {
         let to = response.headers().get(LOCATION).and_then(|to| to.to_str().ok()).unwrap_or_default();
         let (scheme, rest) = from.split_once("://").unwrap_or(("http", from));
         let to = match to {
@@ -294,7 +294,7 @@ impl Http {
     }
 
     /// Turns any status of 300 or above into an error.
-    fn check(&self, mut response: HttpResponse) -> Result<HttpResponse, Error> {
+    fn check(&self, mut response: HttpResponse) -> Result<HttpResponse> {
         if response.status().is_success() {
             return Ok(response);
         }
@@ -322,13 +322,13 @@ impl Http {
     }
 
     /// Reads a response to its end.
-    pub(crate) fn text(&self, response: &mut HttpResponse) -> Result<String, Error> {
+    pub(crate) fn text(&self, response: &mut HttpResponse) -> Result<String> {
         let read = response.body_mut().with_config().limit(u64::MAX).read_to_string();
         read.map_err(|error| self.unreachable(&error))
     }
 
     /// Reads JSON that the server has sent.
-    pub(crate) fn parse<T: DeserializeOwned>(&self, text: &[u8]) -> Result<T, Error> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self, text: &[u8]) -> Result<T> {
         serde_json::from_slice(text).map_err(|error| self.wrong(error.to_string()))
     }
 
@@ -372,7 +372,7 @@ pub(crate) fn no_response(timeout: Duration) -> String {
 
 /// Adds the default scheme to a server's URL, and checks the result. The default is HTTPS beyond loopback,
 /// because the first request already has the token.
-fn complete_url(url: &mut String) -> Result<Uri, Error> {
+fn complete_url(url: &mut String) -> Result<Uri> {
     let base = url.trim_end_matches('/');
     *url = match format!("http://{base}") {
         _ if base.contains("://") => base.to_owned(),
@@ -413,7 +413,7 @@ pub(crate) fn reader(response: HttpResponse) -> BodyReader<'static> {
     response.into_body().into_with_config().limit(u64::MAX).reader()
 }
 
-fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>, Error> {
+fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>> {
     let wrong = |reason: &dyn fmt::Display| Error::Settings {
         text: format!("cannot use {} as certificates: {reason}", file.display()),
         help: "a PEM file is needed: it begins with `-----BEGIN CERTIFICATE-----`",

@@ -3,39 +3,39 @@
 use disruptor_api::{Alert, AlertOverrides, Health, Overview, PipelineHistory, ServerHistory, Span};
 
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::Result;
 use crate::http::Call;
 use crate::pipeline::Pipeline;
 
 impl Client {
     /// Reports whether all pipelines accept events. This needs no token.
-    pub fn health(&self) -> Result<Health, Error> {
+    pub fn health(&self) -> Result<Health> {
         self.read_health(&Call::new("GET /health", &[]))
     }
 
     /// Checks only that the server responds, even if it accepts no events. This needs no token.
-    pub fn ping(&self) -> Result<(), Error> {
+    pub fn ping(&self) -> Result {
         self.http.fetch(&Call::new("GET /health/live", &[])).map(drop)
     }
 
     /// Checks that the server can serve, even if some of its pipelines can't. This needs no token.
-    pub fn ready(&self) -> Result<(), Error> {
+    pub fn ready(&self) -> Result {
         self.http.fetch(&Call::new("GET /health/ready", &[])).map(drop)
     }
 
     /// Returns the metrics of the server and all pipelines, in the text format of Prometheus.
-    pub fn metrics(&self) -> Result<String, Error> {
+    pub fn metrics(&self) -> Result<String> {
         self.http.fetch(&Call::new("GET /metrics", &[]))
     }
 
     /// Returns the active alerts, the most severe first.
-    pub fn alerts(&self) -> Result<Vec<Alert>, Error> {
+    pub fn alerts(&self) -> Result<Vec<Alert>> {
         self.http.json(&Call::new("GET /api/v1/alerts", &[]))
     }
 
     /// Returns all pipelines, including the pipelines of a program that embeds the server. Also returns the
     /// alerts, evaluated with these thresholds.
-    pub fn overview(&self, overrides: &AlertOverrides) -> Result<Overview, Error> {
+    pub fn overview(&self, overrides: &AlertOverrides) -> Result<Overview> {
         self.http.json(&Call::new("GET /api/v1/overview", &[]).query(&[
             ("stuck", overrides.stuck.map(|seconds| seconds.to_string())),
             ("backlog", overrides.backlog.map(|events| events.min(i64::MAX as u64).to_string())),
@@ -45,12 +45,12 @@ impl Client {
 
     /// Returns the metrics of all pipelines over the given span, downsampled to at most `points`
     /// points.
-    pub fn history(&self, span: Span, points: Option<u64>) -> Result<ServerHistory, Error> {
+    pub fn history(&self, span: Span, points: Option<u64>) -> Result<ServerHistory> {
         self.http.json(&history(Call::new("GET /api/v1/history", &[]), span, points))
     }
 
     /// Reads a health response, which has status 503 if something is unhealthy.
-    fn read_health(&self, call: &Call<'_>) -> Result<Health, Error> {
+    fn read_health(&self, call: &Call<'_>) -> Result<Health> {
         let attempt = || {
             let mut response = self.http.attempt_unchecked(call)?;
             let text = self.http.text(&mut response)?;
@@ -62,17 +62,17 @@ impl Client {
 
 impl Pipeline {
     /// Reports whether the pipeline accepts events and its stages are running.
-    pub fn health(&self) -> Result<Health, Error> {
+    pub fn health(&self) -> Result<Health> {
         self.client.read_health(&self.call("GET /api/v1/disruptor/{pipeline}/health"))
     }
 
     /// Returns the pipeline's metrics, in the Prometheus text format.
-    pub fn metrics(&self) -> Result<String, Error> {
+    pub fn metrics(&self) -> Result<String> {
         self.client.http.fetch(&self.call("GET /api/v1/disruptor/{pipeline}/metrics"))
     }
 
     /// Returns the metrics of each stage over the given span, downsampled to at most `points` points.
-    pub fn history(&self, span: Span, points: Option<u64>) -> Result<PipelineHistory, Error> {
+    pub fn history(&self, span: Span, points: Option<u64>) -> Result<PipelineHistory> {
         self.client.http.json(&history(self.call("GET /api/v1/disruptor/{pipeline}/history"), span, points))
     }
 }

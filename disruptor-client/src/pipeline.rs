@@ -6,7 +6,7 @@ use disruptor_api::{PipelineDetails, PipelineStatus, Ticket, Topology};
 
 use crate::client::Client;
 use crate::definition::Definition;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::Call;
 use crate::instance::LastInstance;
 
@@ -35,25 +35,25 @@ impl Pipeline {
     }
 
     /// Returns the definition, the status and the range of sequences.
-    pub fn get(&self) -> Result<PipelineDetails, Error> {
+    pub fn get(&self) -> Result<PipelineDetails> {
         self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}"))
     }
 
     /// Returns the definition, so that you can edit it and pass it to [`change`](Self::change). Keys that
     /// this client doesn't know are preserved. Secrets are masked as `***`, and the server rejects that
     /// value. You must therefore redefine any stage that has secrets.
-    pub fn definition(&self) -> Result<Definition, Error> {
+    pub fn definition(&self) -> Result<Definition> {
         let (definition, _) = self.definition_and_revision()?;
         Ok(definition)
     }
 
     /// Starts the pipeline's stages.
-    pub fn start(&self) -> Result<PipelineStatus, Error> {
+    pub fn start(&self) -> Result<PipelineStatus> {
         self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/start").idempotent())
     }
 
     /// Stops the pipeline's stages. Clients can still publish and read.
-    pub fn stop(&self) -> Result<PipelineStatus, Error> {
+    pub fn stop(&self) -> Result<PipelineStatus> {
         self.client.http.json(&self.call("POST /api/v1/disruptor/{pipeline}/stop").idempotent())
     }
 
@@ -75,7 +75,7 @@ impl Pipeline {
     /// # Errors
     /// Returns [`Error::Refused`] if the definition is invalid, listing all its errors, or if a stage is too
     /// busy to be replaced.
-    pub fn change(&self, definition: &Definition) -> Result<PipelineDetails, Error> {
+    pub fn change(&self, definition: &Definition) -> Result<PipelineDetails> {
         self.change_to(serde_json::to_vec(definition).map_err(Error::data)?)
     }
 
@@ -84,7 +84,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// Like [`change`](Self::change). The status is 412 if someone else has changed the definition meanwhile.
-    pub fn edit(&self, edit: impl FnOnce(Definition) -> Definition) -> Result<PipelineDetails, Error> {
+    pub fn edit(&self, edit: impl FnOnce(Definition) -> Definition) -> Result<PipelineDetails> {
         let (current, mut revision) = self.definition_and_revision()?;
         let edited = edit(current);
         let body = serde_json::to_vec(&edited).map_err(Error::data)?;
@@ -107,7 +107,7 @@ impl Pipeline {
     }
 
     /// Reads the definition and its revision.
-    fn definition_and_revision(&self) -> Result<(Definition, String), Error> {
+    fn definition_and_revision(&self) -> Result<(Definition, String)> {
         let PipelineDetails { definition, revision, .. } = self.get()?;
         let definition = serde_json::from_value(definition);
         let definition = definition.map_err(|error| self.client.http.wrong(error.to_string()))?;
@@ -115,29 +115,29 @@ impl Pipeline {
     }
 
     /// Like [`change`](Self::change), but takes a definition in TOML, YAML or JSON.
-    pub fn change_to(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails, Error> {
+    pub fn change_to(&self, text: impl AsRef<[u8]>) -> Result<PipelineDetails> {
         self.client.http.json(&self.change_call(None, text.as_ref()))
     }
 
     /// Deletes the pipeline with all its events.
-    pub fn delete(&self) -> Result<(), Error> {
+    pub fn delete(&self) -> Result {
         self.client.http.delete(&self.call("DELETE /api/v1/disruptor/{pipeline}"))
     }
 
     /// Returns the stages and their order, both as data and as drawings.
-    pub fn topology(&self) -> Result<Topology, Error> {
+    pub fn topology(&self) -> Result<Topology> {
         self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/topology"))
     }
 
     /// Returns a drawing of the stages, as SVG.
-    pub fn picture(&self) -> Result<String, Error> {
+    pub fn picture(&self) -> Result<String> {
         let call = self.call("GET /api/v1/disruptor/{pipeline}/topology");
         self.client.http.fetch(&call.query(&[("format", Some("svg".to_owned()))]))
     }
 
     /// Creates a ticket with which a browser can read this pipeline's events. The ticket and its connections
     /// last for `ttl`, which is rounded up to whole seconds and can be at most one day.
-    pub fn ticket(&self, ttl: Duration) -> Result<Ticket, Error> {
+    pub fn ticket(&self, ttl: Duration) -> Result<Ticket> {
         self.create_ticket(ttl, None)
     }
 
@@ -146,7 +146,7 @@ impl Pipeline {
         &self,
         ttl: Duration,
         purpose: Option<(&'static str, &str)>,
-    ) -> Result<Ticket, Error> {
+    ) -> Result<Ticket> {
         let call = self.call("POST /api/v1/disruptor/{pipeline}/tickets").idempotent();
         let call = call.query(&Vec::from_iter(purpose.map(|(name, value)| (name, Some(value.to_owned())))));
         self.client.http.json(&call.query(&[("ttl", Some(ttl.as_secs_f64().ceil().to_string()))]))

@@ -12,7 +12,7 @@ use percent_encoding::utf8_percent_encode;
 use serde::Serialize;
 
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::{Call, ESCAPED};
 use crate::instance::LastInstance;
 use crate::key::new_key;
@@ -86,7 +86,7 @@ impl Client {
         &self,
         events: &BTreeMap<&str, Vec<T>>,
         id: Option<&str>,
-    ) -> Result<BTreeMap<String, Published>, Error> {
+    ) -> Result<BTreeMap<String, Published>> {
         let body = crate::json::to_vec(events)?;
         let id = id.map(str::to_owned).or_else(|| new_key(&self.http.settings));
         let mut call = Call::new("POST /api/v1/events/batch", &[]).body("application/json", &body);
@@ -103,7 +103,7 @@ impl Client {
 
 impl Pipeline {
     /// Publishes an event, and returns when it is on the server's disk.
-    pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published, Error> {
+    pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published> {
         self.message().publish(event)
     }
 
@@ -112,7 +112,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
-    pub fn publish_all<T: Serialize>(&self, events: impl IntoIterator<Item = T>) -> Result<Published, Error> {
+    pub fn publish_all<T: Serialize>(&self, events: impl IntoIterator<Item = T>) -> Result<Published> {
         self.message().publish_all(events)
     }
 
@@ -212,7 +212,7 @@ impl Message<'_> {
     }
 
     /// Publishes an event.
-    pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published, Error> {
+    pub fn publish<T: Serialize + ?Sized>(&self, event: &T) -> Result<Published> {
         let mut line = vec![];
         write_line(event, &mut line).map_err(Error::data)?;
         // The server splits a top-level array into several events. If the event is itself an array, wrap it
@@ -229,7 +229,7 @@ impl Message<'_> {
     /// # Errors
     /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
     /// With an [id](Self::id), it is safe to publish all of them again.
-    pub fn publish_all<T: Serialize>(&self, events: impl IntoIterator<Item = T>) -> Result<Published, Error> {
+    pub fn publish_all<T: Serialize>(&self, events: impl IntoIterator<Item = T>) -> Result<Published> {
         let mut total = build!(Published { sequence: -1 });
         let (mut lines, mut count, mut requests) = (vec![], 0, 0);
         let mut send = |lines: &mut Vec<u8>, total: &mut Published, is_last| {
@@ -263,7 +263,7 @@ impl Message<'_> {
     ///
     /// # Errors
     /// Returns an [`Error`], whose [`stored`](Error::stored) has the number of events that were published.
-    pub fn publish_lines(&self, lines: &[u8]) -> Result<Published, Error> {
+    pub fn publish_lines(&self, lines: &[u8]) -> Result<Published> {
         const MEDIA: &str = "application/x-ndjson";
         if !self.attributes.is_empty() {
             return Err(Error::Settings {
@@ -303,13 +303,13 @@ impl Message<'_> {
 
     /// Publishes data that is already serialized. With the media type `application/json`, the data may be one
     /// value, an array of events, or several values. With any other media type, the bytes are a single event.
-    pub fn publish_bytes(&self, media_type: &str, bytes: &[u8]) -> Result<Published, Error> {
+    pub fn publish_bytes(&self, media_type: &str, bytes: &[u8]) -> Result<Published> {
         // The server deduplicates a CloudEvent by its attributes, unless the request has an idempotency key.
         let id = self.id.clone().or_else(|| self.new_key().filter(|_| self.attributes.is_empty()));
         self.send(media_type, bytes, id.as_deref(), true)
     }
 
-    fn send(&self, media: &str, bytes: &[u8], id: Option<&str>, repeats: bool) -> Result<Published, Error> {
+    fn send(&self, media: &str, bytes: &[u8], id: Option<&str>, repeats: bool) -> Result<Published> {
         let (until, limit) = self.until.clone().unzip();
         // Only a conditional append tells the handle which instance its caller has seen.
         let instance = if self.expect.is_some() { &self.pipeline.instance } else { &LastInstance::default() };

@@ -8,7 +8,7 @@ use disruptor_api::{Event, EventPage, Refusal};
 use serde::de::DeserializeOwned;
 use ureq::{BodyReader, Timeout};
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::{Call, reader};
 use crate::pipeline::Pipeline;
 use crate::retry::Retries;
@@ -102,7 +102,7 @@ impl Read {
 
     /// Returns one page of events, which by default has at most 1,000 events. Pass the page's `next` to
     /// [`from`](Self::from) to read the next page. [`follow`](Self::follow) has no effect on a page.
-    pub fn page<T: DeserializeOwned>(&self) -> Result<EventPage<T>, Error> {
+    pub fn page<T: DeserializeOwned>(&self) -> Result<EventPage<T>> {
         self.pipeline.client.http.json(&self.call("application/json", false))
     }
 
@@ -150,7 +150,7 @@ pub struct Events<T> {
 }
 
 impl<T: DeserializeOwned> Iterator for Events<T> {
-    type Item = Result<Event<T>, Error>;
+    type Item = Result<Event<T>>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let http = std::sync::Arc::clone(&self.lines.read.pipeline.client.http);
@@ -196,7 +196,7 @@ impl Lines {
     ///
     /// # Errors
     /// Returns an [`Error`]. Call this again to resume at the same position.
-    pub fn next_line(&mut self) -> Result<Option<(i64, &[u8])>, Error> {
+    pub fn next_line(&mut self) -> Result<Option<(i64, &[u8])>> {
         let mut retries = Retries::default();
         let sequence = loop {
             if self.has_ended || self.read.left == Some(0) {
@@ -257,7 +257,7 @@ impl Lines {
         }))
     }
 
-    fn connect(&mut self) -> Result<BufReader<BodyReader<'static>>, Error> {
+    fn connect(&mut self) -> Result<BufReader<BodyReader<'static>>> {
         let Read { pipeline, start, key, since, .. } = &mut self.read;
         // Only the server can find a start by key or time. Servers that can do so also report the start.
         let is_searched = key.is_some() || since.is_some();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use serde::de::DeserializeOwned;
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::{Call, Http, Settings};
 
 /// The backoff between retries. Jitter can double each delay, so the longest actual delay is one second.
@@ -18,11 +18,7 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 
 impl Http {
     /// Retries for as long as the settings allow, unless the request could take effect twice.
-    pub(crate) fn repeat<T>(
-        &self,
-        mut attempt: impl FnMut() -> Result<T, Error>,
-        is_idempotent: bool,
-    ) -> Result<T, Error> {
+    pub(crate) fn repeat<T>(&self, mut attempt: impl FnMut() -> Result<T>, is_idempotent: bool) -> Result<T> {
         let mut retries = Retries::default();
         loop {
             match attempt() {
@@ -36,7 +32,7 @@ impl Http {
 
     /// Sends a request, and reads its response. If the connection breaks while the response is being read,
     /// the attempt counts as failed.
-    pub(crate) fn fetch(&self, call: &Call<'_>) -> Result<String, Error> {
+    pub(crate) fn fetch(&self, call: &Call<'_>) -> Result<String> {
         let has_key = call.headers.iter().any(|(name, _)| *name == "idempotency-key");
         let mut in_doubt = None;
         let attempt = || {
@@ -52,7 +48,7 @@ impl Http {
     }
 
     /// Sends a `DELETE` request. A 404 counts as success if an earlier attempt may have taken effect.
-    pub(crate) fn delete(&self, call: &Call<'_>) -> Result<(), Error> {
+    pub(crate) fn delete(&self, call: &Call<'_>) -> Result {
         let mut may_be_deleted = false;
         let delete = || match self.attempt(call) {
             Err(error) if may_be_deleted && error.status() == Some(404) => Ok(()),
@@ -64,7 +60,7 @@ impl Http {
         self.repeat(delete, true)
     }
 
-    pub(crate) fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T, Error> {
+    pub(crate) fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T> {
         self.parse(self.fetch(call)?.as_bytes())
     }
 }
@@ -80,7 +76,7 @@ pub(crate) struct Retries {
 
 impl Retries {
     /// Waits before the next attempt. Returns the error if a retry can't help, or if the time is up.
-    pub(crate) fn wait(&mut self, settings: &Settings, error: Error) -> Result<(), Error> {
+    pub(crate) fn wait(&mut self, settings: &Settings, error: Error) -> Result {
         let begun = *self.begun.get_or_insert_with(Instant::now);
         let left = settings.retry_for.saturating_sub(begun.elapsed());
         if !error.is_temporary() || left.is_zero() {

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::connection::{
     Connection, Encoding, OnClose, Pending, QueryOptions, Turn, call_request, query_request,
 };
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::json;
 use crate::key::{makes_keys, new_key};
 use crate::pipeline::Pipeline;
@@ -84,7 +84,7 @@ impl Service {
 
     /// Sends an input to the service, and returns the reply once the input is durable. The client retries
     /// the call safely: the service applies it once.
-    pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
+    pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>> {
         self.request().call(input)
     }
 
@@ -104,7 +104,7 @@ impl Service {
     /// # Errors
     /// Returns [`Error::Data`] if the input can't be serialized, if it would arrive as another value, or if
     /// `R` would misread a binary reply. The [`Pending`] reports all other errors.
-    pub fn send<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Pending<R>, Error> {
+    pub fn send<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Pending<R>> {
         self.connection.of_this_process().send(input, None)
     }
 
@@ -112,15 +112,12 @@ impl Service {
     pub async fn call_async<R: DeserializeOwned>(
         &self,
         input: &(impl Serialize + ?Sized),
-    ) -> Result<Reply<R>, Error> {
+    ) -> Result<Reply<R>> {
         self.connection.of_this_process().send_async(input, None).await?.await
     }
 
     /// Starts a query without waiting for its reply: see [`ServiceRequest::send_query`].
-    pub fn send_query<R: DeserializeOwned>(
-        &self,
-        query: &(impl Serialize + ?Sized),
-    ) -> Result<Pending<R>, Error> {
+    pub fn send_query<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Pending<R>> {
         self.request().send_query(query)
     }
 
@@ -128,12 +125,12 @@ impl Service {
     pub async fn query_async<R: DeserializeOwned>(
         &self,
         query: &(impl Serialize + ?Sized),
-    ) -> Result<Reply<R>, Error> {
+    ) -> Result<Reply<R>> {
         self.request().query_async(query).await
     }
 
     /// Reads the service's state without writing to its log.
-    pub fn query<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
+    pub fn query<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Reply<R>> {
         self.request().query(query)
     }
 
@@ -142,7 +139,7 @@ impl Service {
         &self,
         name: &str,
         query: &(impl Serialize + ?Sized),
-    ) -> Result<Reply<R>, Error> {
+    ) -> Result<Reply<R>> {
         self.request().named(name).query(query)
     }
 
@@ -185,63 +182,63 @@ impl Service {
 
     /// Like [`Pipeline::ticket`], for a browser that connects to this service. Its holder can query the service,
     /// and can call it if this client's token can.
-    pub fn ticket(&self, ttl: Duration) -> Result<Ticket, Error> {
+    pub fn ticket(&self, ttl: Duration) -> Result<Ticket> {
         self.log.create_ticket(ttl, Some(("connect", "true")))
     }
 
     /// Creates a ticket with which an end user calls and queries this service under its own identity. This
     /// client's token must be an issuer. The user sends the ticket like a token.
-    pub fn user_ticket(&self, subject: &str, ttl: Duration) -> Result<Ticket, Error> {
+    pub fn user_ticket(&self, subject: &str, ttl: Duration) -> Result<Ticket> {
         self.log.create_ticket(ttl, Some(("subject", subject)))
     }
 
     /// Returns the OpenAPI description of this service, with the schemas of its types.
-    pub fn contract(&self) -> Result<serde_json::Value, Error> {
+    pub fn contract(&self) -> Result<serde_json::Value> {
         self.log.client.http.json(&self.log.call("GET /api/v1/disruptor/{pipeline}/openapi.json"))
     }
 
     /// Returns the state of the service on this server.
-    pub fn status(&self) -> Result<ServiceStatus, Error> {
+    pub fn status(&self) -> Result<ServiceStatus> {
         self.log.client.http.json(&self.log.call("GET /api/v1/disruptor/{pipeline}/service"))
     }
 
     /// Skips the input at which the service has failed, and restarts the service. Every later replay also
     /// skips that input.
-    pub fn skip(&self, sequence: i64) -> Result<ServiceStatus, Error> {
+    pub fn skip(&self, sequence: i64) -> Result<ServiceStatus> {
         self.operate("POST /api/v1/disruptor/{pipeline}/service/skip", &build!(AtSequence { sequence }))
     }
 
     /// Accepts that the service's results differ from the recorded results at this sequence, and restarts the
     /// service.
-    pub fn accept_divergence(&self, sequence: i64) -> Result<ServiceStatus, Error> {
+    pub fn accept_divergence(&self, sequence: i64) -> Result<ServiceStatus> {
         let route = "POST /api/v1/disruptor/{pipeline}/service/accept-divergence";
         self.operate(route, &build!(AtSequence { sequence }))
     }
 
     /// Restarts a failed service on this server from its last snapshot.
-    pub fn restart(&self) -> Result<ServiceStatus, Error> {
+    pub fn restart(&self) -> Result<ServiceStatus> {
         self.log.client.http.json(&self.log.call("POST /api/v1/disruptor/{pipeline}/service/restart"))
     }
 
     /// Takes a snapshot, and returns once it is stored.
-    pub fn snapshot(&self) -> Result<ServiceStatus, Error> {
+    pub fn snapshot(&self) -> Result<ServiceStatus> {
         let mut call = self.log.call("POST /api/v1/disruptor/{pipeline}/service/snapshot");
         call.extra_time = Duration::from_secs(60);
         self.log.client.http.json(&call)
     }
 
     /// Switches all replicas of the service to a version of its behaviour, at the same sequence.
-    pub fn upgrade(&self, version: u32) -> Result<ServiceStatus, Error> {
+    pub fn upgrade(&self, version: u32) -> Result<ServiceStatus> {
         self.operate("POST /api/v1/disruptor/{pipeline}/service/upgrade", &build!(Upgrade { version }))
     }
 
     /// Lets a halted channel of the service go on with the messages that its receiver hasn't applied.
-    pub fn resume_channel(&self, target: impl Into<String>) -> Result<ServiceStatus, Error> {
+    pub fn resume_channel(&self, target: impl Into<String>) -> Result<ServiceStatus> {
         let body = build!(ResumeChannel { target: target.into() });
         self.operate("POST /api/v1/disruptor/{pipeline}/service/resume-channel", &body)
     }
 
-    fn operate(&self, route: &'static str, body: &impl Serialize) -> Result<ServiceStatus, Error> {
+    fn operate(&self, route: &'static str, body: &impl Serialize) -> Result<ServiceStatus> {
         let body = serde_json::to_vec(body).map_err(Error::data)?;
         self.log.client.http.json(&self.log.call(route).body("application/json", &body))
     }
@@ -281,7 +278,7 @@ impl ServiceRequest<'_> {
     }
 
     /// Sends the call, as [`Service::call`] does.
-    pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
+    pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>> {
         let (log, connection) = (&self.service.log, self.service.connection.of_this_process());
         let is_plain = self.id.is_none() && self.options.timeout.is_none();
         if is_plain && makes_keys(&log.client.http.settings) && connection.wait_for_turn() == Turn::Connection
@@ -292,19 +289,19 @@ impl ServiceRequest<'_> {
     }
 
     /// Like [`call`](Self::call), but sends these bytes with this content type.
-    pub fn call_bytes<R: DeserializeOwned>(&self, media: &str, input: &[u8]) -> Result<Reply<R>, Error> {
+    pub fn call_bytes<R: DeserializeOwned>(&self, media: &str, input: &[u8]) -> Result<Reply<R>> {
         let log = &self.service.log;
         let id = self.id.clone().or_else(|| new_key(&log.client.http.settings));
         log.client.http.json(&call_request(&log.name, id.as_deref(), self.options.timeout).body(media, input))
     }
 
     /// Sends the query, as [`Service::query`] does.
-    pub fn query<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
+    pub fn query<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Reply<R>> {
         self.query_bytes(&json::to_vec(query)?)
     }
 
     /// Like [`query`](Self::query), but sends a query that is already JSON.
-    pub fn query_bytes<R: DeserializeOwned>(&self, query: &[u8]) -> Result<Reply<R>, Error> {
+    pub fn query_bytes<R: DeserializeOwned>(&self, query: &[u8]) -> Result<Reply<R>> {
         let log = &self.service.log;
         log.client.http.json(&query_request(&log.name, &self.options, query))
     }
@@ -314,10 +311,7 @@ impl ServiceRequest<'_> {
     ///
     /// # Errors
     /// Fails like [`Service::send`].
-    pub fn send_query<R: DeserializeOwned>(
-        &self,
-        query: &(impl Serialize + ?Sized),
-    ) -> Result<Pending<R>, Error> {
+    pub fn send_query<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Pending<R>> {
         self.service.connection.of_this_process().send(query, Some(&self.options))
     }
 
@@ -325,7 +319,7 @@ impl ServiceRequest<'_> {
     pub async fn query_async<R: DeserializeOwned>(
         &self,
         query: &(impl Serialize + ?Sized),
-    ) -> Result<Reply<R>, Error> {
+    ) -> Result<Reply<R>> {
         self.service.connection.of_this_process().send_async(query, Some(&self.options)).await?.await
     }
 }

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::connection::{Connection, Pending, QueryOptions, block_on, block_until};
-use crate::error::Error;
+use crate::error::Result;
 use crate::state::ConnectionState;
 
 /// A session with a service, on a connection of its own. Any number of threads and tasks can share it. Dropping
@@ -61,12 +61,12 @@ impl Session {
     }
 
     /// Like [`Service::call`](crate::Service::call), within the session.
-    pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>, Error> {
+    pub fn call<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Reply<R>> {
         self.send(input)?.wait()
     }
 
     /// Like [`Service::send`](crate::Service::send), within the session.
-    pub fn send<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Pending<R>, Error> {
+    pub fn send<R: DeserializeOwned>(&self, input: &(impl Serialize + ?Sized)) -> Result<Pending<R>> {
         self.0.send(input, None)
     }
 
@@ -74,7 +74,7 @@ impl Session {
     pub async fn call_async<R: DeserializeOwned>(
         &self,
         input: &(impl Serialize + ?Sized),
-    ) -> Result<Reply<R>, Error> {
+    ) -> Result<Reply<R>> {
         self.0.send_async(input, None).await?.await
     }
 
@@ -89,29 +89,23 @@ impl Session {
     /// Waits for the next private message, and acknowledges it.
     ///
     /// # Errors
-    /// After the last message, returns why the session is over, which is usually [`Error::SessionClosed`]. A
-    /// message of another type is an [`Error::Answer`], and the next one follows.
-    pub fn receive<M: DeserializeOwned>(&self) -> Result<PrivateMessage<M>, Error> {
+    /// After the last message, returns why the session is over, which is usually [`Error::SessionClosed`](crate::Error::SessionClosed). A
+    /// message of another type is an [`Error::Answer`](crate::Error::Answer), and the next one follows.
+    pub fn receive<M: DeserializeOwned>(&self) -> Result<PrivateMessage<M>> {
         block_on(|context| self.poll_receive(context))
     }
 
     /// Like [`receive`](Self::receive), but returns `None` after this time.
-    pub fn receive_within<M: DeserializeOwned>(
-        &self,
-        limit: Duration,
-    ) -> Result<Option<PrivateMessage<M>>, Error> {
+    pub fn receive_within<M: DeserializeOwned>(&self, limit: Duration) -> Result<Option<PrivateMessage<M>>> {
         block_until(Instant::now().checked_add(limit), |context| self.poll_receive(context)).transpose()
     }
 
     /// Like [`receive`](Self::receive), for a task on any executor. Dropping the future loses no message.
-    pub async fn receive_async<M: DeserializeOwned>(&self) -> Result<PrivateMessage<M>, Error> {
+    pub async fn receive_async<M: DeserializeOwned>(&self) -> Result<PrivateMessage<M>> {
         poll_fn(|context| self.poll_receive(context)).await
     }
 
-    fn poll_receive<M: DeserializeOwned>(
-        &self,
-        context: &Context<'_>,
-    ) -> Poll<Result<PrivateMessage<M>, Error>> {
+    fn poll_receive<M: DeserializeOwned>(&self, context: &Context<'_>) -> Poll<Result<PrivateMessage<M>>> {
         let message = ready!(self.0.poll_message(context.waker()))?;
         Poll::Ready(
             self.0.parse(&message.json).map(|data| PrivateMessage { sequence: message.sequence, data }),
@@ -154,7 +148,7 @@ impl SessionQuery<'_> {
     }
 
     /// Starts the query, as [`Service::send_query`](crate::Service::send_query) does.
-    pub fn send<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Pending<R>, Error> {
+    pub fn send<R: DeserializeOwned>(&self, query: &(impl Serialize + ?Sized)) -> Result<Pending<R>> {
         self.session.0.send(query, Some(&self.options))
     }
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::output::{duration, show};
 
 const FIELDS: &[&str] = &[
@@ -37,7 +37,7 @@ pub(crate) enum Agent {
 }
 
 impl Agent {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let client = client::connect(shared)?;
         match self {
             Self::List => {

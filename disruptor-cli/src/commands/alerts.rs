@@ -5,7 +5,7 @@ use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::output::show;
 
 /// List the active alerts, the most severe first, with what to do about each
@@ -21,7 +21,7 @@ pub(crate) struct Alerts {
 }
 
 impl Alerts {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let client = client::connect(shared)?;
         let mut alerts = client.alerts()?;
         if let Some(name) = &self.pipeline {

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{count, plain, show};
 
 /// How long a backup or a restore waits for a restart or a failover.
@@ -119,7 +119,7 @@ fn print_error(pipeline: &str, error: &Error) {
 }
 
 /// Returns a client that retries during outages. A wrong URL or token fails immediately.
-fn connect(shared: &Shared) -> Result<Client, CommandError> {
+fn connect(shared: &Shared) -> Result<Client> {
     match client::connect(shared)?.version() {
         Err(error) if error.status() != Some(429) => Err(error.into()),
         _ => client::connect_with_retries(shared, RETRY_TIMEOUT),
@@ -127,7 +127,7 @@ fn connect(shared: &Shared) -> Result<Client, CommandError> {
 }
 
 impl Take {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         if self.list {
             return list(shared, &self.directory);
         }
@@ -158,7 +158,7 @@ impl Take {
     }
 }
 
-fn list(shared: &Shared, directory: &Path) -> Result<(), CommandError> {
+fn list(shared: &Shared, directory: &Path) -> Result {
     let rows =
         Backup::list(directory)?.into_iter().map(|number| match Backup::open_number(directory, number) {
             Ok(backup) => json!({
@@ -197,7 +197,7 @@ fn note_stopped(pipeline: &str) {
 }
 
 impl Restore {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let backup = self.selection.open()?;
         let selected = backup.select(&self.selection.pipelines)?;
         if selected.is_empty() {
@@ -238,7 +238,7 @@ impl Restore {
         shown
     }
 
-    fn to_server(&self, backup: &Backup, shared: &Shared) -> Result<Vec<String>, CommandError> {
+    fn to_server(&self, backup: &Backup, shared: &Shared) -> Result<Vec<String>> {
         let request = connect(shared)?.restore(backup).local(self.local).stopped(self.stopped);
         let request = self.selection.pipelines.iter().fold(request, |request, name| request.pipeline(name));
         match request.skip_existing(self.skip_existing).run() {
@@ -259,7 +259,7 @@ impl Restore {
         backup: &Backup,
         selected: &[&BackedUpPipeline],
         data: &Path,
-    ) -> Result<Vec<String>, CommandError> {
+    ) -> Result<Vec<String>> {
         let failed = |error: disruptor_server::Error| CommandError::new(Code::Failed, error.to_string());
         let directory = DataDirectory::lock(data).map_err(failed)?.stopped(self.stopped);
         let (existing, new): (Vec<&BackedUpPipeline>, _) =
@@ -291,7 +291,7 @@ impl Restore {
 }
 
 impl Verify {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let backup = self.selection.open()?;
         let (selected, mut rows) = (backup.select(&self.selection.pipelines)?, Vec::new());
         for pipeline in &selected {

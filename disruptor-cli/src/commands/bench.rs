@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{Format, duration, short, show};
 
 const FIELDS: &[&str] =
@@ -40,7 +40,7 @@ pub(crate) struct Bench {
 }
 
 impl Bench {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         if !(0.1..=86_400.0).contains(&self.seconds) {
             return Err(CommandError::usage("`--seconds` must be from 0.1 to 86400"));
         }
@@ -72,7 +72,7 @@ impl Bench {
     }
 
     /// Returns the latency of each request and the total duration, in seconds.
-    fn measure(&self, shared: &Shared, name: &str) -> Result<(Vec<Duration>, f64), CommandError> {
+    fn measure(&self, shared: &Shared, name: &str) -> Result<(Vec<Duration>, f64)> {
         // `{"n":"…"}` adds eight bytes to the string.
         let event = json!({"n": "x".repeat(self.size as usize - 8)}).to_string() + "\n";
         let body = event.repeat(self.batch as usize);

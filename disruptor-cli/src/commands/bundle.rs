@@ -16,7 +16,7 @@ use super::{config, doctor};
 use crate::arguments::Shared;
 use crate::client::{self, Client};
 use crate::contexts::Target;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::show;
 
 /// The maximum number of bytes from the end of the log that are included in the bundle.
@@ -48,10 +48,10 @@ struct Part {
     name: &'static str,
     what: &'static str,
     /// The file's contents, or the reason why they are missing.
-    text: Result<Vec<u8>, CommandError>,
+    text: Result<Vec<u8>>,
 }
 
-fn pretty(value: &impl Serialize) -> Result<Vec<u8>, CommandError> {
+fn pretty(value: &impl Serialize) -> Result<Vec<u8>> {
     serde_json::to_vec_pretty(value).map_err(|error| CommandError::new(Code::Failed, error.to_string()))
 }
 
@@ -74,7 +74,7 @@ fn mask_texts(value: &mut Value) {
 }
 
 impl Bundle {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let default = || PathBuf::from(format!("disruptor-support-{}.tar.gz", time.replace(':', "")));
         let path = self.file.clone().unwrap_or_else(default);
@@ -158,7 +158,7 @@ impl Bundle {
 }
 
 /// A configuration's errors quote its values, and a program's arguments may be secret.
-fn masked_settings(file: &Path) -> Result<Vec<u8>, CommandError> {
+fn masked_settings(file: &Path) -> Result<Vec<u8>> {
     let invalid = |_| CommandError::new(Code::Failed, "it is invalid: run `disruptor config validate`");
     let mut all = config::settings(file).map_err(invalid)?;
     for (_, value, _) in all.iter_mut().filter(|(name, ..)| name.starts_with("allow.programs")) {
@@ -168,7 +168,7 @@ fn masked_settings(file: &Path) -> Result<Vec<u8>, CommandError> {
 }
 
 /// Returns the last lines of a file.
-fn end_of(path: &Path) -> Result<Vec<u8>, CommandError> {
+fn end_of(path: &Path) -> Result<Vec<u8>> {
     let read = || {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();

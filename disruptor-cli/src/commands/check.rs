@@ -10,7 +10,7 @@ use serde_json::json;
 use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::output::{Format, count, plain, show};
 
 /// Report the health of all pipelines in one line, for monitoring systems
@@ -38,7 +38,7 @@ enum Level {
 }
 
 impl Check {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let (level, text) = match client::connect(shared).and_then(|client| Ok(self.ask(&client)?)) {
             Ok((overview, missing)) => self.summarize(&overview, &missing),
             Err(failure) => (Level::Unknown, failure.to_string()),

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::contexts::Target;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{Format, show, write_data};
 
 /// A configuration with the common settings.
@@ -65,7 +65,7 @@ pub(crate) enum Config {
 }
 
 impl Config {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         match self {
             Self::Example { file: None } => Ok(std::io::stdout().lock().write_all(EXAMPLE.as_bytes())?),
             Self::Example { file: Some(file) } => write_example(&file),
@@ -101,7 +101,7 @@ impl Config {
 }
 
 /// Writes the example in the format that the file's extension names.
-fn write_example(path: &Path) -> Result<(), CommandError> {
+fn write_example(path: &Path) -> Result {
     let failed = |error| CommandError::usage(format!("cannot create {}: {error}", path.display()));
     let mut file = File::create_new(path).map_err(failed)?;
     let format = match path.extension().and_then(|extension| extension.to_str()) {
@@ -113,7 +113,7 @@ fn write_example(path: &Path) -> Result<(), CommandError> {
 }
 
 /// Returns the settings of a server, each with its value and its origin. Secrets are hidden.
-pub(crate) fn settings(file: &Path) -> Result<Vec<(String, Value, String)>, CommandError> {
+pub(crate) fn settings(file: &Path) -> Result<Vec<(String, Value, String)>> {
     let all = disruptor_server::config_settings(file)?;
     let row = |it: disruptor_server::ConfigSetting| {
         (it.name, it.value, it.place.unwrap_or_else(|| "default".to_owned()))
@@ -122,7 +122,7 @@ pub(crate) fn settings(file: &Path) -> Result<Vec<(String, Value, String)>, Comm
 }
 
 /// Returns the CLI's own settings.
-fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>, CommandError> {
+fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>> {
     let Target { url, token, ca } = Target::of(shared)?;
     let mut rows = vec![("url".to_owned(), url.value.into(), url.origin)];
     rows.extend(token.map(|token| ("token".to_owned(), "***".into(), token.origin)));
@@ -130,7 +130,7 @@ fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>, Command
     Ok(rows)
 }
 
-fn token(shared: &Shared, name: String, role: Role, pipelines: &[String]) -> Result<(), CommandError> {
+fn token(shared: &Shared, name: String, role: Role, pipelines: &[String]) -> Result {
     let made = Token::generate(name, role);
     let (secret, entry) = made.map_err(|error| CommandError::new(Code::Failed, error.to_string()))?;
     if !pipelines.is_empty() {

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::arguments::Shared;
 use crate::client;
 use crate::contexts::{Context, Contexts, Setting, Target, path};
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::show;
 
 #[derive(Debug, Subcommand)]
@@ -36,7 +36,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let mut contexts = Contexts::read()?;
         match self {
             Self::List => {
@@ -102,7 +102,7 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let mut contexts = Contexts::read()?;
         let present = Target::of(shared)?;
         let known = present.url.origin.strip_prefix("context ").map(str::to_owned);
@@ -142,7 +142,7 @@ impl Login {
 }
 
 /// Reads a token without echoing it.
-fn ask(url: &str) -> Result<String, CommandError> {
+fn ask(url: &str) -> Result<String> {
     let failed = |error| CommandError::new(Code::Failed, format!("cannot read the token: {error}"));
     let token = if io::stdin().is_terminal() {
         rpassword::prompt_password(format!("Token for {url}: ")).map_err(failed)?

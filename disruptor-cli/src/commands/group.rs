@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{Format, confirm, show, write_data};
 
 const FIELDS: &[&str] =
@@ -145,7 +145,7 @@ impl Names {
 }
 
 impl Group {
-    pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(super) fn run(self, shared: &Shared) -> Result {
         let (client, format) = (&client::connect(shared)?, shared.output);
         let details = |status: GroupStatus| {
             show(format, &json!(status), &[&FIELDS[..1], SETTINGS, &FIELDS[1..], &["skipped"]].concat())
@@ -188,7 +188,7 @@ impl Group {
     }
 }
 
-fn show_accepted(format: Format, report: &Accepted) -> Result<(), CommandError> {
+fn show_accepted(format: Format, report: &Accepted) -> Result {
     let row = json!({"accepted": report.accepted, "ignored_sequences": report.ignored});
     show(format, &if format.is_data() { json!(report) } else { row }, &["accepted", "ignored_sequences"])?;
     if report.accepted > 0 {
@@ -198,12 +198,7 @@ fn show_accepted(format: Format, report: &Accepted) -> Result<(), CommandError> 
     Err(CommandError::new(Code::Failed, text))
 }
 
-fn pull(
-    group: &disruptor_client::Group,
-    max: usize,
-    wait: Duration,
-    format: Format,
-) -> Result<(), CommandError> {
+fn pull(group: &disruptor_client::Group, max: usize, wait: Duration, format: Format) -> Result {
     let pulled = group.pull::<Box<RawValue>>(max, wait)?;
     if format.is_data() {
         return write_data(&mut std::io::stdout().lock(), format, &pulled);

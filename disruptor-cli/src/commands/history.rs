@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::output::{duration, short, show};
 
 /// The number of points in table output, unless `--points` is given.
@@ -42,7 +42,7 @@ pub(crate) struct History {
 type Series<'a> = (&'a str, [&'a [Option<f32>]; 4]);
 
 impl History {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let (client, format) = (client::connect(shared)?, shared.output);
         let span = match (self.day, self.five_minutes) {
             (true, _) => Span::Day,

@@ -8,7 +8,7 @@ use disruptor_engine::{Event, Sequence};
 use disruptor_journal::command::{Command, Settings};
 
 use crate::arguments::Shared;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{Format, YamlList, plain};
 
 /// Inspect, export and repair the files of a pipeline, without a server
@@ -26,7 +26,7 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    pub(crate) fn run(mut self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(mut self, shared: &Shared) -> Result {
         let directory = self.command.directory_mut();
         let (found, is_stream) = journal_in(directory);
         *directory = found;

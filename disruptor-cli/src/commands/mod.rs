@@ -30,7 +30,7 @@ mod top;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::arguments::Shared;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::{badbatch, examples};
 
 /// Durable, ordered event streams that you can curl
@@ -125,7 +125,7 @@ pub(crate) enum Command {
     Man(shell::Man),
 }
 
-pub(crate) fn run(arguments: Arguments) -> Result<(), CommandError> {
+pub(crate) fn run(arguments: Arguments) -> Result {
     let Arguments { command, shared } = arguments;
     match command {
         Command::Serve(serve) => serve.run(),

@@ -13,7 +13,7 @@ use super::metrics::{Metrics, Sampler};
 use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{Format, duration, heading, plain, short, write_data, write_item};
 
 /// Print metrics or alert changes as lines, for logs and scripts
@@ -84,7 +84,7 @@ const STAGES: Columns = &[
 const CHANGES: Columns = &[("time", 20), ("state", 11), ("subject", 24), ("problem", 0)];
 
 impl Monitor {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         if !(0.1..=3600.0).contains(&self.interval) {
             return Err(CommandError::usage("`--interval` must be from 0.1 to 3600 seconds"));
         }
@@ -146,7 +146,7 @@ impl Monitor {
 }
 
 /// Writes each series of the server's metrics with its value.
-fn export(client: &Client, path: &Path, format: &str) -> Result<(), CommandError> {
+fn export(client: &Client, path: &Path, format: &str) -> Result {
     let (metrics, mut text) = (client.metrics()?, Vec::new());
     let series =
         metrics.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.rsplit_once(' '));
@@ -237,7 +237,7 @@ impl Printer {
         Self { format, has_begun: false }
     }
 
-    fn print(&mut self, columns: Columns, mut row: Value) -> Result<(), CommandError> {
+    fn print(&mut self, columns: Columns, mut row: Value) -> Result {
         let mut out = io::stdout().lock();
         row["time"] = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().into();
         if self.format.is_data() {

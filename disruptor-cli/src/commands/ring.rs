@@ -6,7 +6,7 @@ use disruptor_ipc::{Error, Holder, Options, Owner, Ring as Opened, Snapshot, Sta
 use serde_json::{Value, json};
 
 use crate::arguments::Shared;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{Format, confirm, count, show};
 
 /// Inspect shared-memory rings, and clean up after dead processes
@@ -46,7 +46,7 @@ enum Command {
 }
 
 impl Ring {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         match &self.command {
             Command::Ls => {
                 let (rings, taps) = self.names()?;
@@ -74,7 +74,7 @@ impl Ring {
     }
 
     /// Returns the names of all rings, and the names of all taps.
-    fn names(&self) -> Result<(Vec<String>, Vec<String>), CommandError> {
+    fn names(&self) -> Result<(Vec<String>, Vec<String>)> {
         let rings = Opened::list_in(&self.dir);
         rings.and_then(|rings| Ok((rings, TapFile::list_in(&self.dir)?))).map_err(|error| {
             CommandError::usage(format!("cannot list the rings in {}: {error}", self.dir.display()))
@@ -129,7 +129,7 @@ impl Ring {
         })
     }
 
-    fn inspect(&self, name: &str, format: Format) -> Result<(), CommandError> {
+    fn inspect(&self, name: &str, format: Format) -> Result {
         let tap = self.open_tap(name).map(|tap| tap_parts(&tap)).unwrap_or_default();
         let ring = match self.open(name) {
             // A single-process pipeline has no ring in shared memory, but it may have a tap.
@@ -166,7 +166,7 @@ impl Ring {
     }
 
     /// Removes a ring, unless a running process is attached to it.
-    fn clean(&self, name: &str, yes: bool) -> Result<(), CommandError> {
+    fn clean(&self, name: &str, yes: bool) -> Result {
         let ring = self.open(name).map_err(failure)?;
         if ring.owners().iter().any(|owner| owner.status.is_alive()) {
             anstream::println!("{name}: in use");
@@ -183,7 +183,7 @@ impl Ring {
     }
 
     /// Removes a tap, unless its process is running.
-    fn clean_tap(&self, name: &str) -> Result<(), CommandError> {
+    fn clean_tap(&self, name: &str) -> Result {
         let tap = self.open_tap(name).map_err(failure)?;
         if tap.owner().status.is_alive() {
             anstream::println!("{name}, a tap: in use");

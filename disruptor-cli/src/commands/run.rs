@@ -12,7 +12,7 @@ use disruptor_server::Local;
 use disruptor_server::api::{InputState, StageDefinition};
 use disruptor_server::pipeline::{Pipeline, Reader};
 
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{count, plain};
 
 /// How often to check for new events and errors.
@@ -46,7 +46,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    pub(crate) fn run(self) -> Result<(), CommandError> {
+    pub(crate) fn run(self) -> Result {
         let scratch =
             if self.data.is_none() { Some(tempfile::tempdir().map_err(no_directory)?) } else { None };
         let data = self.data.as_deref().or(scratch.as_ref().map(|it| it.path())).unwrap_or(Path::new("."));
@@ -122,7 +122,7 @@ struct Printer {
 }
 
 impl Printer {
-    fn new(pipeline: &Pipeline, after: Option<&str>) -> Result<Self, CommandError> {
+    fn new(pipeline: &Pipeline, after: Option<&str>) -> Result<Self> {
         let stages = &pipeline.spec().stages;
         let is_quiet =
             |stage: &StageDefinition| matches!(stage, StageDefinition::Filter(_) | StageDefinition::Map(_));
@@ -148,7 +148,7 @@ impl Printer {
     }
 
     /// Prints the events that have arrived.
-    fn print(&mut self) -> Result<(), CommandError> {
+    fn print(&mut self) -> Result {
         let Some(reader) = &mut self.reader else { return Ok(()) };
         while let Some(event) =
             reader.try_next().map_err(|error| CommandError::new(Code::Failed, error.to_string()))?
@@ -165,7 +165,7 @@ impl Printer {
 }
 
 /// Prints the dead letters with their reasons, and returns their number.
-fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64, CommandError> {
+fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64> {
     let failed = |error: &dyn std::fmt::Display| CommandError::new(Code::Failed, error.to_string());
     let mut found = 0;
     for pipeline in pipelines {

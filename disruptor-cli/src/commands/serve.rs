@@ -3,7 +3,7 @@
 use clap::Args;
 use disruptor_server::{Arguments, Builder, Error, Server};
 
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 
 /// Serve durable event streams over HTTP
 #[derive(Debug, Args)]
@@ -22,7 +22,7 @@ pub(crate) struct Serve {
 }
 
 impl Serve {
-    pub(crate) fn run(self) -> Result<(), CommandError> {
+    pub(crate) fn run(self) -> Result {
         let builder = Server::builder().arguments(self.server);
         Ok(self.pipelines.into_iter().fold(builder, Builder::stream).announce_and_run()?)
     }

@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{confirm, duration, plain, show, write_data};
 
 /// How long `snapshot` waits for a service that has no leader.
@@ -139,7 +139,7 @@ pub(crate) struct Decision {
 }
 
 impl Request {
-    fn body(&self) -> Result<Vec<u8>, CommandError> {
+    fn body(&self) -> Result<Vec<u8>> {
         if let Some(data) = self.data.as_ref().filter(|data| *data != "-") {
             return Ok(data.clone().into_bytes());
         }
@@ -155,7 +155,7 @@ impl Request {
 }
 
 impl Service {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let client = client::connect(shared)?;
         // The reply stays raw JSON, so that large numbers keep all their digits.
         let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), shared.output, &reply);
@@ -248,7 +248,7 @@ impl Service {
 }
 
 /// Takes a snapshot. The balancer may move the leadership at any time, so this waits for a handover.
-fn take_snapshot(client: &Client, shared: &Shared, name: &str) -> Result<ServiceStatus, CommandError> {
+fn take_snapshot(client: &Client, shared: &Shared, name: &str) -> Result<ServiceStatus> {
     match client.service(name).snapshot() {
         Err(error) if error.status() == Some(503) => {
             let retrying = client::connect_with_retries(shared, HANDOVER_TIMEOUT)?;

@@ -7,7 +7,7 @@ use clap::Args;
 use clap_complete::Shell;
 
 use super::Arguments;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 
 /// Print a completion script for a shell
 #[derive(Debug, Args)]
@@ -29,7 +29,7 @@ pub(crate) struct Man {
 }
 
 impl Completions {
-    pub(crate) fn run(self) -> Result<(), CommandError> {
+    pub(crate) fn run(self) -> Result {
         let unknown = || {
             CommandError::usage("$SHELL doesn't name a supported shell")
                 .help("name one: `disruptor completions bash`")
@@ -42,7 +42,7 @@ impl Completions {
 }
 
 impl Man {
-    pub(crate) fn run(self) -> Result<(), CommandError> {
+    pub(crate) fn run(self) -> Result {
         let Some(directory) = self.directory else {
             let mut page = vec![];
             clap_mangen::Man::new(Arguments::with_examples()).render(&mut page)?;

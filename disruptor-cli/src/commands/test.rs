@@ -9,7 +9,7 @@ use disruptor_server::pipeline::{Difference, ExampleResult};
 use serde_json::json;
 
 use crate::arguments::Shared;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{count, plain, write_data};
 
 /// Run the examples in a pipeline's definition as tests
@@ -32,7 +32,7 @@ pub(crate) struct Test {
 }
 
 impl Test {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let scratch = tempfile::tempdir().map_err(|error| {
             CommandError::new(Code::Failed, format!("cannot create a temporary directory: {error}"))
         })?;

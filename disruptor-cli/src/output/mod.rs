@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Result};
 
 /// How to print results.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -32,11 +32,7 @@ impl Format {
 }
 
 /// Writes a value as a line of JSON or a YAML document.
-pub(crate) fn write_data(
-    out: &mut impl Write,
-    format: Format,
-    value: &impl Serialize,
-) -> Result<(), CommandError> {
+pub(crate) fn write_data(out: &mut impl Write, format: Format, value: &impl Serialize) -> Result {
     let failed = |error: &dyn std::fmt::Display| {
         CommandError::new(crate::failure::Code::Failed, format!("cannot write the result: {error}"))
     };
@@ -50,11 +46,7 @@ pub(crate) fn write_data(
 }
 
 /// Writes one item of an open-ended stream, as a line of JSON or an element of a YAML list.
-pub(crate) fn write_item(
-    out: &mut impl Write,
-    format: Format,
-    value: &impl Serialize,
-) -> Result<(), CommandError> {
+pub(crate) fn write_item(out: &mut impl Write, format: Format, value: &impl Serialize) -> Result {
     if format == Format::Yaml { write_data(out, format, &[value]) } else { write_data(out, format, value) }
 }
 
@@ -95,7 +87,7 @@ impl<W: Write> Write for YamlList<W> {
 }
 
 /// Prints an object, or an array of objects, with these fields as columns.
-pub(crate) fn show(format: Format, value: &Value, fields: &[&str]) -> Result<(), CommandError> {
+pub(crate) fn show(format: Format, value: &Value, fields: &[&str]) -> Result {
     let mut out = io::stdout().lock();
     if format.is_data() {
         return write_data(&mut out, format, value);
@@ -185,7 +177,7 @@ pub(crate) fn duration(seconds: f64) -> String {
 }
 
 /// Asks for confirmation before a destructive action.
-pub(crate) fn confirm(question: &str, yes: bool) -> Result<(), CommandError> {
+pub(crate) fn confirm(question: &str, yes: bool) -> Result {
     if yes {
         return Ok(());
     }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::manifest::{BackedUpPipeline, Chunk, FileId, Manifest, list_names};
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// The version of the directory's layout and of its manifests.
 const FORMAT: u32 = 1;
@@ -58,18 +58,18 @@ pub(super) fn failed<'a>(action: &'static str, path: &'a Path) -> impl Fn(io::Er
     }
 }
 
-fn sync_directory(path: &Path) -> Result<(), Error> {
+fn sync_directory(path: &Path) -> Result {
     File::open(path).and_then(|directory| directory.sync_all()).map_err(failed("sync", path))
 }
 
-fn names(directory: &Path) -> Result<Vec<String>, Error> {
+fn names(directory: &Path) -> Result<Vec<String>> {
     let name = |entry: io::Result<fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
     fs::read_dir(directory).and_then(|entries| entries.map(name).collect()).map_err(failed("list", directory))
 }
 
 impl Directory {
     /// Opens a directory for reading. No backup is removed from it until the result is dropped.
-    pub(super) fn read(path: &Path) -> Result<Self, Error> {
+    pub(super) fn read(path: &Path) -> Result<Self> {
         let lock = File::open(path).map_err(failed("open", path))?;
         // Some network file systems can't lock a directory. If a file is then removed, the reader fails.
         let _ = lock.lock_shared();
@@ -77,7 +77,7 @@ impl Directory {
     }
 
     /// Opens or creates a directory for writing, and locks it against other writers.
-    pub(super) fn write(path: &Path) -> Result<Self, Error> {
+    pub(super) fn write(path: &Path) -> Result<Self> {
         let create = |path: &Path| {
             DirBuilder::new()
                 .recursive(true)
@@ -110,7 +110,7 @@ impl Directory {
     }
 
     /// Returns the numbers of all backups, in ascending order.
-    pub(super) fn numbers(&self) -> Result<Vec<u64>, Error> {
+    pub(super) fn numbers(&self) -> Result<Vec<u64>> {
         let manifests = self.path.join(MANIFESTS);
         let names = if matches!(manifests.try_exists(), Ok(false)) { Vec::new() } else { names(&manifests)? };
         let mut numbers: Vec<_> =
@@ -127,7 +127,7 @@ impl Directory {
         self.path.join(DATA).join(format!("{backup:06}-{counter:06}"))
     }
 
-    pub(super) fn manifest(&self, number: u64) -> Result<Manifest, Error> {
+    pub(super) fn manifest(&self, number: u64) -> Result<Manifest> {
         let path = self.manifest_path(number);
         let text = fs::read(&path).map_err(failed("read", &path))?;
         let damaged = || Error::Backup {
@@ -146,7 +146,7 @@ impl Directory {
     }
 
     /// Completes a backup. The caller has synced the contents of its files.
-    pub(super) fn commit(&self, manifest: &Manifest) -> Result<(), Error> {
+    pub(super) fn commit(&self, manifest: &Manifest) -> Result {
         sync_directory(&self.path.join(DATA))?;
         let backup = serde_json::value::to_raw_value(manifest).expect("it is plain data");
         let file = ManifestFile {
@@ -162,13 +162,13 @@ impl Directory {
     }
 
     /// Writes and syncs a new file.
-    pub(super) fn store(&self, file: FileId, bytes: &[u8]) -> Result<Chunk, Error> {
+    pub(super) fn store(&self, file: FileId, bytes: &[u8]) -> Result<Chunk> {
         write_file(&self.file_path(file), bytes)?;
         Ok(Chunk { file, bytes: bytes.len() as u64, checksum: crc32c::crc32c(bytes), first: 0 })
     }
 
     /// Opens a chunk's file for appending. Discards the bytes that an interrupted backup has appended.
-    pub(super) fn append_to(&self, chunk: &Chunk) -> Result<File, Error> {
+    pub(super) fn append_to(&self, chunk: &Chunk) -> Result<File> {
         let path = self.file_path(chunk.file);
         let file = File::options().create(chunk.bytes == 0).append(true).mode(FILE_MODE).open(&path);
         file.and_then(|file| file.set_len(chunk.bytes).map(|()| file)).map_err(failed("write", &path))
@@ -180,7 +180,7 @@ impl Directory {
     }
 
     /// Frees the space that an interrupted or failed backup has used. `newest` is the newest manifest.
-    pub(super) fn roll_back_to(&self, newest: &Manifest) -> Result<(), Error> {
+    pub(super) fn roll_back_to(&self, newest: &Manifest) -> Result {
         let tracks = newest.pipelines.iter().flat_map(|it| [&it.events, &it.dead_letters]);
         for last in
             tracks.filter_map(|track| track.chunks.last()).filter(|it| self.length(it.file) > it.bytes)
@@ -194,7 +194,7 @@ impl Directory {
     /// Removes all but the newest backups. Unless `removes_deleted` is set, this keeps every backup that has
     /// the last copy of a pipeline, or of anything that a pipeline has lost. Returns a warning
     /// for each old backup that is kept.
-    pub(super) fn keep_newest(&self, count: usize, removes_deleted: bool) -> Result<Vec<String>, Error> {
+    pub(super) fn keep_newest(&self, count: usize, removes_deleted: bool) -> Result<Vec<String>> {
         let readers = File::open(&self.path).map_err(failed("open", &self.path))?;
         if matches!(readers.try_lock(), Err(TryLockError::WouldBlock)) {
             return Ok(vec!["old backups weren't removed, because a backup is being read".to_owned()]);
@@ -229,7 +229,7 @@ impl Directory {
         self.remove_files(&|file| !used.contains(&file)).map(|()| warnings)
     }
 
-    fn remove_files(&self, is_unused: &dyn Fn(FileId) -> bool) -> Result<(), Error> {
+    fn remove_files(&self, is_unused: &dyn Fn(FileId) -> bool) -> Result {
         for name in names(&self.path.join(DATA))? {
             let id = name
                 .split_once('-')
@@ -254,7 +254,7 @@ fn files_of(manifest: &Manifest) -> impl Iterator<Item = FileId> {
     manifest.pipelines.iter().flat_map(|pipeline| pipeline.chunks().map(|chunk| chunk.file))
 }
 
-fn write_file(path: &Path, bytes: &[u8]) -> Result<(), Error> {
+fn write_file(path: &Path, bytes: &[u8]) -> Result {
     let file = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(path);
     file.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_data()))
         .map_err(failed("write", path))

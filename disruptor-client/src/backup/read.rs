@@ -11,7 +11,7 @@ use disruptor_api::backup::{Kind, Record};
 use super::directory::Directory;
 use super::manifest::{BackedUpPipeline, Chunk, Manifest, time};
 use super::order;
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// A complete backup. While this value exists, no backup is removed from its directory.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ impl Backup {
     ///
     /// # Errors
     /// Returns [`Error::Backup`] if the directory can't be read.
-    pub fn list(directory: impl AsRef<Path>) -> Result<Vec<u64>, Error> {
+    pub fn list(directory: impl AsRef<Path>) -> Result<Vec<u64>> {
         Directory::read(directory.as_ref())?.numbers()
     }
 
@@ -33,7 +33,7 @@ impl Backup {
     ///
     /// # Errors
     /// Returns [`Error::Backup`] if the directory has no backup, or if the backup's manifest is damaged.
-    pub fn open(directory: impl AsRef<Path>) -> Result<Self, Error> {
+    pub fn open(directory: impl AsRef<Path>) -> Result<Self> {
         Self::find(directory.as_ref(), None)
     }
 
@@ -41,11 +41,11 @@ impl Backup {
     ///
     /// # Errors
     /// Fails like [`open`](Self::open).
-    pub fn open_number(directory: impl AsRef<Path>, number: u64) -> Result<Self, Error> {
+    pub fn open_number(directory: impl AsRef<Path>, number: u64) -> Result<Self> {
         Self::find(directory.as_ref(), Some(number))
     }
 
-    fn find(path: &Path, wanted: Option<u64>) -> Result<Self, Error> {
+    fn find(path: &Path, wanted: Option<u64>) -> Result<Self> {
         let directory = Directory::read(path)?;
         match (directory.numbers()?.into_iter().rfind(|it| wanted.is_none_or(|wanted| *it == wanted)), wanted)
         {
@@ -85,7 +85,7 @@ impl Backup {
     ///
     /// # Errors
     /// Returns [`Error::Backup`] if the backup has no pipeline with one of the names.
-    pub fn select(&self, names: &[String]) -> Result<Vec<&BackedUpPipeline>, Error> {
+    pub fn select(&self, names: &[String]) -> Result<Vec<&BackedUpPipeline>> {
         let (all, mut services) = (self.pipelines(), Vec::new());
         for name in names {
             let found = all.iter().find(|it| it.name == *name).ok_or_else(|| Error::Backup {
@@ -122,7 +122,7 @@ impl Backup {
     ///
     /// # Errors
     /// Returns [`Error::Backup`] with the first damaged file.
-    pub fn verify(&self, pipeline: &BackedUpPipeline) -> Result<(), Error> {
+    pub fn verify(&self, pipeline: &BackedUpPipeline) -> Result {
         let (bounds, mut index) = (&pipeline.bounds, 0);
         self.check_chunk(&pipeline.state, &mut |record| {
             index += 1;
@@ -158,11 +158,7 @@ impl Backup {
         Ok(())
     }
 
-    fn check_chunk(
-        &self,
-        chunk: &Chunk,
-        check: &mut dyn FnMut(Record<'_>) -> Result<(), String>,
-    ) -> Result<(), Error> {
+    fn check_chunk(&self, chunk: &Chunk, check: &mut dyn FnMut(Record<'_>) -> Result<(), String>) -> Result {
         let path = self.directory.file_path(chunk.file);
         let unreadable = |error: io::Error| match error.kind() {
             io::ErrorKind::PermissionDenied => super::directory::failed("read", &path)(error),

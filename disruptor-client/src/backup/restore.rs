@@ -7,7 +7,7 @@ use disruptor_api::backup::{MEDIA_TYPE, Record};
 
 use super::{BackedUpPipeline, Backup};
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::Call;
 
 /// How long the server may take to open and replicate a pipeline after it has received the records.
@@ -69,7 +69,7 @@ impl RestoreRequest<'_> {
     /// # Errors
     /// Returns [`Error::Backup`] if the backup is damaged, and [`Error::Refused`] if a pipeline exists or the
     /// server rejects its definition. Pipelines that were restored before an error remain.
-    pub fn run(self) -> Result<Vec<PipelineDetails>, Error> {
+    pub fn run(self) -> Result<Vec<PipelineDetails>> {
         let mut selected = Vec::new();
         for pipeline in self.backup.select(&self.pipelines)? {
             match self.check(pipeline) {
@@ -90,7 +90,7 @@ impl RestoreRequest<'_> {
     }
 
     /// Sends the bounds and the definition, so that the server can check them.
-    fn check(&self, pipeline: &BackedUpPipeline) -> Result<(), Error> {
+    fn check(&self, pipeline: &BackedUpPipeline) -> Result {
         let (mut records, mut head, mut record) = (self.backup.records(pipeline), Vec::new(), Vec::new());
         for _ in 0..2 {
             if Record::read(&mut records, &mut record).is_err() || Record::decode(&record).is_err() {
@@ -102,7 +102,7 @@ impl RestoreRequest<'_> {
         self.client.http.fetch(&self.call(pipeline, true, &head)).map(drop)
     }
 
-    fn restore(&self, pipeline: &BackedUpPipeline) -> Result<PipelineDetails, Error> {
+    fn restore(&self, pipeline: &BackedUpPipeline) -> Result<PipelineDetails> {
         let (http, mut call) = (&self.client.http, self.call(pipeline, false, b""));
         call.extra_time = OPEN_TIMEOUT;
         let upload = || http.text(&mut http.upload(&call, &mut self.backup.records(pipeline))?);

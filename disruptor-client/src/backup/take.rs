@@ -26,7 +26,7 @@ use super::manifest::{BackedUpPipeline, Manifest, Track, list_names, now};
 use super::order;
 use super::track::{Response, Writer, is_on_server};
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::{Call, Http};
 use crate::retry::Retries;
 
@@ -81,7 +81,7 @@ impl Client {
     }
 }
 
-fn list(http: &Http) -> Result<BackupSources, Error> {
+fn list(http: &Http) -> Result<BackupSources> {
     http.json(&Call::new("GET /api/v1/backup", &[]))
 }
 
@@ -115,7 +115,7 @@ impl BackupRequest {
     /// # Errors
     /// Returns an [`Error`] if the server is unreachable, if the directory can't be written, or if no
     /// pipeline could be copied. Earlier backups are intact.
-    pub fn run(self) -> Result<BackupReport, Error> {
+    pub fn run(self) -> Result<BackupReport> {
         let BackupSources { pipelines: mut sources, warnings, .. } = list(&self.client.http)?;
         if let Some(unknown) = self.pipelines.iter().find(|name| !sources.iter().any(|it| it.name == **name))
         {
@@ -168,7 +168,7 @@ impl BackupRequest {
         directory: &Directory,
         previous: &Manifest,
         sources: &[BackupSource],
-    ) -> Result<(Manifest, BackupReport), Error> {
+    ) -> Result<(Manifest, BackupReport)> {
         let number = previous.number + 1;
         let known: BTreeMap<_, _> = previous.pipelines.iter().map(|it| (it.name.as_str(), it)).collect();
         let mut run = Run {
@@ -265,7 +265,7 @@ fn check_history(earlier: &Bounds, later: &Bounds) -> Result<(), Stop> {
 impl Run<'_> {
     /// Copies a set of connected pipelines, and adds them to the report. If a pipeline can't be copied,
     /// returns its name and the cause. An error ends the whole backup.
-    fn copy_set(&mut self, mut set: Vec<BackedUpPipeline>) -> Result<Option<(String, Error)>, Error> {
+    fn copy_set(&mut self, mut set: Vec<BackedUpPipeline>) -> Result<Option<(String, Error)>> {
         let (mut attempts, mut current) = (1, 0);
         while let Err(stop) = self.attempt(&mut set, &mut current, attempts == MAX_ATTEMPTS) {
             let name = set[current].name.clone();
@@ -397,7 +397,7 @@ impl Run<'_> {
         &self,
         previous: &BackedUpPipeline,
         copy: &BackedUpPipeline,
-    ) -> Result<Option<&'static str>, Error> {
+    ) -> Result<Option<&'static str>> {
         let has = |kind, earlier: &Track, track: &Track| {
             Ok::<_, Error>(track.extends(earlier) || is_on_server(self.http, (&copy.name, kind), earlier)?)
         };
@@ -448,7 +448,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn copy(&mut self, source: (&str, Kind), track: &mut Track, to: Option<i64>) -> Result<Bounds, Error> {
+    fn copy(&mut self, source: (&str, Kind), track: &mut Track, to: Option<i64>) -> Result<Bounds> {
         let before = self.writer.written_bytes;
         let result = self.writer.copy(self.http, source, track, to);
         // A long copy may break several times. Each outage gets the full retry period.

@@ -9,7 +9,7 @@ use ureq::BodyReader;
 
 use super::directory::{Directory, failed};
 use super::manifest::{Chunk, FileId, Track};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::{self, Call, Http};
 
 /// A file takes no more events once it has this size. Retention frees a backup's space in these steps.
@@ -24,7 +24,7 @@ pub(super) struct Response<'a> {
 
 impl<'a> Response<'a> {
     /// Sends a request once.
-    pub(super) fn to(http: &'a Http, call: &Call<'_>) -> Result<Self, Error> {
+    pub(super) fn to(http: &'a Http, call: &Call<'_>) -> Result<Self> {
         Ok(Self { http, body: BufReader::new(http::reader(http.attempt(call)?)), bytes: Vec::new() })
     }
 
@@ -39,7 +39,7 @@ impl<'a> Response<'a> {
     }
 
     /// Returns the next record, both decoded and encoded.
-    pub(super) fn next(&mut self) -> Result<(Record<'_>, &[u8]), Error> {
+    pub(super) fn next(&mut self) -> Result<(Record<'_>, &[u8])> {
         Record::read(&mut self.body, &mut self.bytes).map_err(|error| self.http.broken(&error))?;
         let record = Record::decode(&self.bytes).map_err(|error| Self::invalid(self.http, error))?;
         if record.kind == Kind::Failure {
@@ -49,7 +49,7 @@ impl<'a> Response<'a> {
     }
 
     /// Appends the encoded records before the next bounds, and returns these bounds.
-    pub(super) fn read_to_bounds(&mut self, into: &mut Vec<u8>) -> Result<Bounds, Error> {
+    pub(super) fn read_to_bounds(&mut self, into: &mut Vec<u8>) -> Result<Bounds> {
         let http = self.http;
         loop {
             let (record, bytes) = self.next()?;
@@ -73,7 +73,7 @@ fn request<'a>(
     (pipeline, kind): (&str, Kind),
     track: &Track,
     to: Option<i64>,
-) -> Result<(Bounds, Response<'a>), Error> {
+) -> Result<(Bounds, Response<'a>)> {
     let call = Call::new("GET /api/v1/backup/{pipeline}/events", &[pipeline]).query(&[
         ("dead", (kind == Kind::DeadLetters).then(|| "true".to_owned())),
         ("last", track.last_checksum.map(|_| (track.next - 1).to_string())),
@@ -85,7 +85,7 @@ fn request<'a>(
 }
 
 /// Whether the server still has the last event of a track.
-pub(super) fn is_on_server(http: &Http, source: (&str, Kind), track: &Track) -> Result<bool, Error> {
+pub(super) fn is_on_server(http: &Http, source: (&str, Kind), track: &Track) -> Result<bool> {
     Ok(request(http, source, track, Some(track.next))?.0.continues)
 }
 
@@ -111,7 +111,7 @@ impl Writer<'_> {
         (pipeline, kind): (&str, Kind),
         track: &mut Track,
         to: Option<i64>,
-    ) -> Result<Bounds, Error> {
+    ) -> Result<Bounds> {
         let (bounds, mut response) = request(http, (pipeline, kind), track, to)?;
         let origin = match kind {
             // Each replica numbers its dead letters in its own way.
@@ -138,7 +138,7 @@ impl Writer<'_> {
         (kind, next): (Kind, i64),
         track: &mut Track,
         open: &mut Option<File>,
-    ) -> Result<(), Error> {
+    ) -> Result {
         let http = response.http;
         while track.next < next {
             let (record, bytes) = response.next()?;
@@ -166,7 +166,7 @@ impl Writer<'_> {
     }
 
     /// Syncs the file of a track's last chunk, if that file was opened.
-    fn sync(&self, file: Option<File>, track: &Track) -> Result<(), Error> {
+    fn sync(&self, file: Option<File>, track: &Track) -> Result {
         let Some((file, chunk)) = file.zip(track.chunks.last()) else { return Ok(()) };
         file.sync_data().map_err(failed("write", &self.directory.file_path(chunk.file)))
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::wire::Frame;
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// What happens when the service closes a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -161,7 +161,7 @@ impl ClientSession {
         }
     }
 
-    pub(super) fn poll_message(&mut self, waker: &Waker) -> Poll<Result<Arrival, Error>> {
+    pub(super) fn poll_message(&mut self, waker: &Waker) -> Poll<Result<Arrival>> {
         if let Some(message) = self.leftovers.pop_front() {
             return Poll::Ready(Ok(message));
         }

@@ -17,7 +17,7 @@ use super::table::{Id, Terms};
 use super::types::input_has_changed;
 use super::watcher::{WakeUp, Watcher};
 use super::{Connection, Encoding, State};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::{CONNECT_TIMEOUT, Settings};
 use crate::retry::Retries;
 use crate::state::ConnectionPhase;
@@ -149,7 +149,7 @@ impl<'a> Conversation<'a> {
         broken(self.server, error.into(), self.connection.http.settings.timeout)
     }
 
-    pub(super) fn run(&mut self, socket: WebSocket<Stream>) -> Result<(), Error> {
+    pub(super) fn run(&mut self, socket: WebSocket<Stream>) -> Result {
         let (connection, settings) = (self.connection, &self.connection.http.settings);
         let watcher = Watcher::new().map_err(|error| self.broken(error))?;
         let link = Arc::new(Link::new(socket, watcher.registry()).map_err(|error| self.broken(error))?);
@@ -230,7 +230,7 @@ impl<'a> Conversation<'a> {
     }
 
     /// Checks the timeouts, and queues what is due. Returns how long to sleep, or `None` if the link isn't needed.
-    fn look(&mut self, link: &Link, wake_up: WakeUp, clock: &mut Clock) -> Result<Option<Duration>, Error> {
+    fn look(&mut self, link: &Link, wake_up: WakeUp, clock: &mut Clock) -> Result<Option<Duration>> {
         let settings = &self.connection.http.settings;
         let has_others = !settings.other_urls.is_empty();
         let now = Instant::now();
@@ -287,7 +287,7 @@ impl<'a> Conversation<'a> {
     }
 
     /// Stores what a message has under one lock, and wakes the callers that it concerns.
-    fn deliver(&mut self, message: &[u8], link: &Arc<Link>) -> Result<(), Error> {
+    fn deliver(&mut self, message: &[u8], link: &Arc<Link>) -> Result {
         let connection = self.connection;
         let was_welcomed = self.is_welcomed;
         let mut retried = None;
@@ -330,7 +330,7 @@ impl<'a> Conversation<'a> {
     }
 
     /// Looks at the first two frames, which say whether the server takes this client, and gives it a session.
-    fn read_welcome(&mut self, state: &mut State, mut frames: Frames<'_>) -> Result<(), Error> {
+    fn read_welcome(&mut self, state: &mut State, mut frames: Frames<'_>) -> Result {
         let http = &self.connection.http;
         match frames.next() {
             Some(Ok(Frame::Welcome {
@@ -365,12 +365,7 @@ impl<'a> Conversation<'a> {
     }
 
     #[inline]
-    fn read(
-        &mut self,
-        state: &mut State,
-        frame: Frame<'_>,
-        retried: &mut Option<Error>,
-    ) -> Result<(), Error> {
+    fn read(&mut self, state: &mut State, frame: Frame<'_>, retried: &mut Option<Error>) -> Result {
         if let Frame::Heartbeat { sequence } = frame {
             self.news.has_heartbeat = true;
             state.table.see(sequence);
@@ -410,7 +405,7 @@ impl<'a> Conversation<'a> {
         id: Id,
         outcome: Outcome<'_>,
         retried: &mut Option<Error>,
-    ) -> Result<(), Error> {
+    ) -> Result {
         let http = &self.connection.http;
         let outcome = match outcome.status {
             OK => Ok((outcome.sequence, outcome.payload)),

@@ -13,7 +13,7 @@ use super::conversation::{Conversation, Patience};
 use super::encoding::{Encoding, needs_json};
 use super::handshake::{self, Handshake};
 use super::{Connection, State, requests};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::key::random_id;
 use crate::retry::Retries;
 use crate::state::ConnectionPhase;
@@ -110,7 +110,7 @@ impl Driver<'_> {
     }
 
     /// Opens a link to the first server that can be reached, and uses it until it isn't needed or fails.
-    fn connect(&mut self) -> Result<(), Error> {
+    fn connect(&mut self) -> Result {
         let (connection, settings) = (self.connection, &self.connection.http.settings);
         let mut others = settings.other_urls.len();
         loop {
@@ -133,7 +133,7 @@ impl Driver<'_> {
         }
     }
 
-    fn attempt(&mut self, server: &str, was_welcomed: &mut bool) -> Result<(), Error> {
+    fn attempt(&mut self, server: &str, was_welcomed: &mut bool) -> Result {
         let connection = self.connection;
         let timeouts = self.patience.for_handshake(&connection.http.settings, self.time_left);
         let socket = match handshake::open(connection, server, timeouts)? {

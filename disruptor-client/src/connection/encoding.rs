@@ -5,7 +5,7 @@ use postcard::{DecodeError, DeserializerError};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::Http;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -18,7 +18,7 @@ pub(crate) enum Encoding {
 
 impl Encoding {
     #[inline]
-    pub(super) fn write(self, value: &(impl Serialize + ?Sized), into: &mut Vec<u8>) -> Result<(), Error> {
+    pub(super) fn write(self, value: &(impl Serialize + ?Sized), into: &mut Vec<u8>) -> Result {
         match self {
             Self::Json => disruptor_shape::write_json(value, into).map_err(Error::data),
             Self::Binary => postcard::serialize_with_flavor(value, into).map_err(Error::data),
@@ -26,7 +26,7 @@ impl Encoding {
     }
 
     #[inline]
-    pub(super) fn read<T: DeserializeOwned>(self, http: &Http, reply: &[u8]) -> Result<T, Error> {
+    pub(super) fn read<T: DeserializeOwned>(self, http: &Http, reply: &[u8]) -> Result<T> {
         if self == Self::Json {
             return http.parse(reply);
         }

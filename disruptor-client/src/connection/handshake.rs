@@ -17,7 +17,7 @@ use tungstenite::protocol::{Role, WebSocketConfig};
 use tungstenite::{HandshakeError, WebSocket};
 
 use super::Connection;
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::{self, Call, Http, MAX_REDIRECTS, crypto, host_of, no_response, unsendable};
 
 /// The library clears this many bytes before each read, so a larger buffer would slow down single calls.
@@ -80,7 +80,7 @@ pub(super) struct Timeouts {
 }
 
 /// Connects through the server with this URL.
-pub(super) fn open(connection: &Connection, server: &str, timeouts: Timeouts) -> Result<Handshake, Error> {
+pub(super) fn open(connection: &Connection, server: &str, timeouts: Timeouts) -> Result<Handshake> {
     let http = &connection.http;
     let path = Call::new("GET /api/v1/disruptor/{pipeline}/connect", &[&connection.service]).path;
     let mut url = format!("{server}{path}");
@@ -159,7 +159,7 @@ fn refusal(
     server: &str,
     mut response: Response,
     stream: Stream,
-) -> Result<Handshake, Error> {
+) -> Result<Handshake> {
     let mut body = response.body_mut().take().unwrap_or_default();
     let length = response.headers().get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     let unread = length.unwrap_or(0_u64).min(MAX_PROBLEM_BYTES).saturating_sub(body.len() as u64);

@@ -52,7 +52,7 @@ use std::time::Instant;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::error::{Error, without_credentials};
+use crate::error::{Error, Result, without_credentials};
 use crate::fork::Maker;
 use crate::http::Http;
 use crate::state::{ConnectionPhase, ConnectionState};
@@ -160,7 +160,7 @@ impl Connection {
 
     /// Fails in a fork of the process that has made this connection.
     #[inline]
-    fn check_process(&self) -> Result<(), Error> {
+    fn check_process(&self) -> Result {
         if self.maker.is_ancestor() {
             return Err(Error::Settings {
                 text: "the process has forked, and only its parent has this request or session".to_owned(),
@@ -206,7 +206,7 @@ impl Connection {
         self: &Arc<Self>,
         body: &(impl Serialize + ?Sized),
         query: Option<&QueryOptions>,
-    ) -> Result<Pending<R>, Error> {
+    ) -> Result<Pending<R>> {
         self.check_process()?;
         let encoding = self.encoding_of(query);
         let build = match (encoding == Encoding::Binary).then(|| self.builds.check_call::<R>(body)) {
@@ -238,7 +238,7 @@ impl Connection {
         self: &Arc<Self>,
         body: &(impl Serialize + ?Sized),
         query: Option<&QueryOptions>,
-    ) -> Result<Pending<R>, Error> {
+    ) -> Result<Pending<R>> {
         self.check_process()?;
         let encoding = self.encoding_of(query);
         let build = match (encoding == Encoding::Binary).then(|| self.builds.check_call::<R>(body).ok()) {
@@ -264,7 +264,7 @@ impl Connection {
 
     /// Waits until a server has welcomed this client. Without a link, the service's types are unknown, or
     /// may be those of an earlier build, so they are no reason to refuse a call.
-    async fn connect(self: &Arc<Self>) -> Result<(), Error> {
+    async fn connect(self: &Arc<Self>) -> Result {
         let query = QueryOptions { only_connects: true, ..QueryOptions::default() };
         let slot = poll_fn(|context| self.poll_add(b"", Some(&query), None, context)).await;
         Pending::<()>::new(Arc::clone(self), slot, None).await.map(drop)
@@ -332,7 +332,7 @@ impl Connection {
         !self.maker.is_ancestor() && self.update_and_send(|state| state.table.cancel(slot))
     }
 
-    pub(crate) fn poll_message(&self, waker: &Waker) -> Poll<Result<Arrival, Error>> {
+    pub(crate) fn poll_message(&self, waker: &Waker) -> Poll<Result<Arrival>> {
         self.check_process()?;
         self.update_and_send(|state| state.session().poll_message(waker))
     }
@@ -362,7 +362,7 @@ impl Connection {
         block_until(deadline, |context| self.state().session().poll_report(context.waker()));
     }
 
-    pub(crate) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T, Error> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T> {
         self.http.parse(json)
     }
 

@@ -12,7 +12,7 @@ use disruptor_api::Reply;
 use serde::de::DeserializeOwned;
 
 use super::{Connection, Encoding, State, with_buffer};
-use crate::error::Error;
+use crate::error::{Error, Result};
 use crate::http::no_response;
 
 /// A call or a query in flight. A thread [waits](Self::wait) for it, and a task on any executor awaits it.
@@ -65,7 +65,7 @@ impl<R> Pending<R> {
 
 impl<R: DeserializeOwned> Pending<R> {
     /// Blocks until the reply has arrived, or the client has given up retrying.
-    pub fn wait(mut self) -> Result<Reply<R>, Error> {
+    pub fn wait(mut self) -> Result<Reply<R>> {
         if let Poll::Ready(outcome) = self.try_take(None) {
             return outcome;
         }
@@ -82,7 +82,7 @@ impl<R: DeserializeOwned> Pending<R> {
     ///
     /// # Errors
     /// Then returns [`Error::Unreachable`], whose `was_sent` says whether the call may have been applied.
-    pub fn wait_within(mut self, limit: Duration) -> Result<Reply<R>, Error> {
+    pub fn wait_within(mut self, limit: Duration) -> Result<Reply<R>> {
         let deadline = Instant::now().checked_add(limit);
         drop(self.begin_wait(limit));
         if let Some(outcome) = block_until(deadline, |context| Pin::new(&mut self).poll(context)) {
@@ -94,7 +94,7 @@ impl<R: DeserializeOwned> Pending<R> {
 
     /// Returns the outcome if it has arrived. Otherwise its arrival will wake `waker`.
     #[inline]
-    fn try_take(&mut self, waker: Option<&Waker>) -> Poll<Result<Reply<R>, Error>> {
+    fn try_take(&mut self, waker: Option<&Waker>) -> Poll<Result<Reply<R>>> {
         let slot = self.slot.expect("a future isn't polled after it has completed");
         self.connection.check_process()?;
         with_buffer(|payload| {
@@ -123,7 +123,7 @@ impl<R: DeserializeOwned> Pending<R> {
 }
 
 impl<R: DeserializeOwned> Future for Pending<R> {
-    type Output = Result<Reply<R>, Error>;
+    type Output = Result<Reply<R>>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         self.try_take(Some(context.waker()))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use disruptor_api::Reply;
 use serde_json::value::RawValue;
 
-use crate::error::Error;
+use crate::error::Result;
 use crate::http::{Call, Http};
 use crate::key::new_key;
 
@@ -49,7 +49,7 @@ pub(super) fn fetch(
     service: &str,
     body: &[u8],
     query: Option<&QueryOptions>,
-) -> Result<Reply<Box<RawValue>>, Error> {
+) -> Result<Reply<Box<RawValue>>> {
     let key = new_key(&http.settings);
     http.json(&match query {
         Some(options) => query_request(service, options, body),

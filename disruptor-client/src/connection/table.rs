@@ -13,7 +13,7 @@ use super::calls::Calls;
 use super::encoding::Encoding;
 use super::requests::QueryOptions;
 use super::wait_queues::{WaitQueue, WaitQueues};
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// A buffer that one large request or reply has grown beyond this size is freed.
 pub(super) const MAX_KEPT_BYTES: usize = 4 << 10;
@@ -446,7 +446,7 @@ impl Table {
 
     /// Stores a request's outcome: the sequence and the payload of its reply, or an error. Returns false if no
     /// such request is unanswered.
-    pub(super) fn settle(&mut self, id: Id, outcome: Result<(i64, &[u8]), Error>) -> bool {
+    pub(super) fn settle(&mut self, id: Id, outcome: Result<(i64, &[u8])>) -> bool {
         let is_stored = self.store(id, outcome.map_err(Box::new));
         self.calls.drop_answered();
         is_stored

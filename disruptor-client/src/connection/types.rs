@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::lock;
-use crate::error::Error;
+use crate::error::{Error, Result};
 
 /// The types of each build that a connection has met, the oldest first. The list only grows, so that a call
 /// reads it without a lock.
@@ -65,7 +65,7 @@ impl Builds {
     pub(super) fn check_call<R: DeserializeOwned>(
         &self,
         input: &(impl Serialize + ?Sized),
-    ) -> Result<&Build, Error> {
+    ) -> Result<&Build> {
         let is_known =
             |it: &&Build| !matches!((&it.input, &it.reply), (Shape::Hidden, _) | (_, Shape::Hidden));
         let build = self.iter().last().filter(is_known).ok_or_else(unknown_types)?;

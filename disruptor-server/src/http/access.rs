@@ -13,7 +13,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use disruptor_api::{Definition, Problem};
 
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use crate::app::App;
 use crate::auth::{Role, Token};
 use crate::{services, stages};
@@ -175,7 +175,7 @@ impl Access {
         }
     }
 
-    pub(super) fn require(&self, role: Role) -> Result<(), ApiError> {
+    pub(super) fn require(&self, role: Role) -> Result {
         if self.role() >= role {
             return Ok(());
         }
@@ -185,7 +185,7 @@ impl Access {
     }
 
     /// Fails if the token doesn't cover a pipeline. The error is the same whether or not the pipeline exists.
-    pub(super) fn require_pipeline(&self, app: &App, name: &str) -> Result<(), ApiError> {
+    pub(super) fn require_pipeline(&self, app: &App, name: &str) -> Result {
         if self.allows(app, name) {
             return Ok(());
         }
@@ -197,7 +197,7 @@ impl Access {
     }
 
     /// Fails if the token is limited to some pipelines.
-    pub(super) fn require_server(&self) -> Result<(), ApiError> {
+    pub(super) fn require_server(&self) -> Result {
         if !self.is_scoped() {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use disruptor_engine::{AgentState, AgentStatus, ControlError};
 use super::Shared;
 use super::blocking::blocking;
 use super::extract::Path;
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 
 /// Converts an agent's status into the API's type. Durations become seconds, and `latency` is the median.
 fn status(agent: AgentStatus) -> api::AgentStatus {
@@ -59,7 +59,7 @@ pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
 pub(super) async fn restart_agent(
     State(app): State<Shared>,
     Path(agent): Path<String>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode> {
     match blocking(move || app.observer.embedded().restart(&agent)).await? {
         Ok(()) => Ok(StatusCode::ACCEPTED),
         Err(ControlError::Unknown { agent, known }) => {

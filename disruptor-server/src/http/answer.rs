@@ -15,7 +15,7 @@ use super::conditions::Conditions;
 use super::forward::{self, Detour, Leader};
 use super::headers::WARNING;
 use super::lookup::suggest_pipelines;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use super::{Shared, body, encoding, guard, upgrade};
 use crate::clients::Client;
 use crate::traces;
@@ -116,7 +116,7 @@ async fn forward_to<B: Into<Body>>(
     app: &Shared,
     caller: Caller,
     request: Request<B>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let (head, body) = request.into_parts();
     let body = body::reserve_forwarded(app, caller, body.into())?;
     leader.forward(app, caller, Request::from_parts(head, body)).await

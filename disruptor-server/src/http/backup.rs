@@ -30,7 +30,7 @@ use super::extract::{Count, Path, Query};
 use super::forward::Leader;
 use super::lookup::{find, find_as_leader};
 use super::manage::details_after_change;
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use crate::backup::export::{self, ChannelPause, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;
@@ -59,7 +59,7 @@ struct BackupRecords(Vec<u8>);
     tag = "backups",
     responses((status = 200, description = "The pipelines", body = BackupSources)),
 )]
-pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response, ApiError> {
+pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response> {
     app.pipelines.wait_while_opening().await;
     let sources = blocking(move || {
         let (replicated, warnings) = app.cluster.as_ref().map(|it| it.all_pipelines()).unwrap_or_default();
@@ -134,7 +134,7 @@ pub(super) async fn export_state(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     request: Request,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     respond(app, &pipeline, request, Export::State).await
 }
 
@@ -165,7 +165,7 @@ pub(super) async fn export_end(
     Path(pipeline): Path<String>,
     Query(query): Query<EndQuery>,
     request: Request,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let pause = match query.held_from {
         Some(from) => ChannelPause::End(from.0 as Sequence),
         None if query.hold => ChannelPause::Begin,
@@ -207,7 +207,7 @@ pub(super) async fn export_events(
     Path(pipeline): Path<String>,
     Query(query): Query<ExportQuery>,
     request: Request,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     // `query.last` and `query.checksum` identify the last event that the client already has. That event can
     // be verified only with both, so it is ignored if either is missing or the checksum exceeds a `u32`.
     let checksum = query.checksum.and_then(|checksum| u32::try_from(checksum.0).ok());
@@ -229,7 +229,7 @@ fn caller(request: &Request) -> Caller {
 }
 
 /// Streams the records of an export. A standby forwards the request to the leader.
-async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response, ApiError> {
+async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response> {
     // `owner` is the pipeline whose leader must answer, usually `name` itself. But the stages of a replicated
     // service's outputs run on the service's leader. So for such outputs, `owner` is the service.
     let service = replicated_service(&app, name)?;
@@ -264,7 +264,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
 }
 
 /// Returns the service that this pipeline belongs to, if it has one and the service's log is replicated.
-fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>, ApiError> {
+fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>> {
     let Some(service) = find(app, name)?.pipeline.spec().service.clone() else { return Ok(None) };
     // A service's log is the pipeline with the service's name.
     let is_replicated = app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(&service));
@@ -272,7 +272,7 @@ fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>, ApiErr
 }
 
 /// Waits until the events that were published so far are committed.
-async fn wait_for_pending_commits(hosted: &Hosted) -> Result<(), ApiError> {
+async fn wait_for_pending_commits(hosted: &Hosted) -> Result {
     let stream = hosted.pipeline.stream();
     let published = stream.next_sequence();
     // If the stream becomes shorter meanwhile, wait only for the events that it still has.
@@ -280,7 +280,7 @@ async fn wait_for_pending_commits(hosted: &Hosted) -> Result<(), ApiError> {
 }
 
 /// Reserves the memory for sending a pipeline's records. Fails if it isn't free within `MEMORY_TIMEOUT`.
-async fn reserve_for_export(app: &Shared, name: &str, caller: Caller) -> Result<Reservation, ApiError> {
+async fn reserve_for_export(app: &Shared, name: &str, caller: Caller) -> Result<Reservation> {
     let mut memory = app.memory.account(name).with_client(caller.address).empty(Use::Requests);
     let bytes = COPIES_PER_RECORD * RECORD_BYTES;
     if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(bytes)).await.is_err() {
@@ -296,7 +296,7 @@ async fn stream_records(
     identity: Bounds,
     export: Export,
     memory: Reservation,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     // Begin the export before responding, so that a failure to begin it becomes an HTTP error.
     let first_piece = blocking(move || {
         let records = match export {
@@ -379,7 +379,7 @@ impl Piece {
 /// is left empty.
 ///
 /// Fails unless this server leads the pipeline and can commit events.
-fn identity_bounds(app: &Shared, name: &str) -> Result<Bounds, ApiError> {
+fn identity_bounds(app: &Shared, name: &str) -> Result<Bounds> {
     // `instance` tells this pipeline apart from earlier and later ones with the same name.
     let instance = find_as_leader(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
     let mut bounds = build!(Bounds { format: FORMAT, instance });
@@ -429,7 +429,7 @@ pub(super) async fn restore_pipeline(
     Path(pipeline): Path<String>,
     Query(query): Query<RestoreQuery>,
     request: Request,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let mut memory = BodyMemory::new(&app, &pipeline, caller(&request));
     let mut body = request.into_body();
     let mut unpacker = match unpack(&app, &pipeline, &query, &mut memory, &mut body).await {
@@ -471,7 +471,7 @@ async fn unpack(
     query: &RestoreQuery,
     memory: &mut BodyMemory<'_>,
     body: &mut Body,
-) -> Result<Unpacker, ApiError> {
+) -> Result<Unpacker> {
     let mut unpacker = Unpacker::new(app.pipelines.directory(), name);
     // The bytes that have arrived, but aren't a complete record yet.
     let mut buffer = Vec::new();
@@ -496,7 +496,7 @@ async fn unpack(
 
 /// Reserves the memory for processing `buffer_bytes` of records. Never shrinks the request's reservation.
 /// Fails if the records need more memory than one request may have.
-async fn reserve_for_buffer(memory: &mut BodyMemory<'_>, buffer_bytes: usize) -> Result<(), ApiError> {
+async fn reserve_for_buffer(memory: &mut BodyMemory<'_>, buffer_bytes: usize) -> Result {
     let bytes = memory.bytes().max(COPIES_PER_RECORD * buffer_bytes);
     if bytes > memory.max_bytes() {
         let help = "restore with `--data` while the server is stopped, or raise `server.memory`";
@@ -526,7 +526,7 @@ async fn add_record(
     mut unpacker: Unpacker,
     record: Vec<u8>,
     as_local: bool,
-) -> Result<Unpacker, ApiError> {
+) -> Result<Unpacker> {
     let app = Arc::clone(app);
     let add = move || {
         let had_definition = unpacker.definition().is_some();
@@ -543,7 +543,7 @@ async fn add_record(
 
 /// Brings this server up to date with the cluster's list of pipelines for this one name, so that a restore
 /// can tell whether the pipeline exists. `as_local` restores even a replicated pipeline as a local one.
-fn catch_up_for_restore(app: &Shared, definition: &Definition, as_local: bool) -> Result<(), ApiError> {
+fn catch_up_for_restore(app: &Shared, definition: &Definition, as_local: bool) -> Result {
     let Some(cluster) = &app.cluster else { return Ok(()) };
     let will_replicate = definition.is_replicated() && !as_local;
     // Even a local restore must catch up if this server has a replica, which may belong to a deleted

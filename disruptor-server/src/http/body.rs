@@ -21,7 +21,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 use super::access::Caller;
 use super::connection::CONNECTION_BYTES;
 use super::encoding::{BodyDecompressor, Step};
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use crate::app::App;
 
 /// Requests up to this size need no reservation, because the connection's own reservation covers them.
@@ -181,7 +181,7 @@ impl<'a> BodyMemory<'a> {
 
     /// Sets the memory that is counted for this request to `bytes`. If that needs more memory, this waits
     /// until the budget has room, and fails if it gets none.
-    pub(super) async fn reserve_total(&mut self, bytes: usize) -> Result<(), ApiError> {
+    pub(super) async fn reserve_total(&mut self, bytes: usize) -> Result {
         // Shrinking needs no wait. Nor do the first `FREE_BYTES`, which the connection has already reserved.
         let is_already_covered = bytes <= self.bytes || bytes <= FREE_BYTES;
         if is_already_covered {
@@ -193,7 +193,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Waits until the budget has room, and enlarges the reservation to `bytes`. Fails if the wait times out.
-    async fn grow(&mut self, bytes: usize) -> Result<(), ApiError> {
+    async fn grow(&mut self, bytes: usize) -> Result {
         let is_large = bytes > MAX_SMALL_BYTES;
         // No request can get more than `max_bytes`, so waiting would be useless.
         if is_large && bytes > self.max_bytes() {
@@ -228,7 +228,7 @@ impl<'a> BodyMemory<'a> {
         &mut self,
         body: &mut Body,
         read_timeout: Duration,
-    ) -> Result<Option<Bytes>, ApiError> {
+    ) -> Result<Option<Bytes>> {
         if self.decompression.is_none() {
             return self.receive_at_pace(body, read_timeout).await;
         }
@@ -237,11 +237,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Returns the next chunk of decompressed data, or `None` at the body's end.
-    async fn decompress(
-        &mut self,
-        body: &mut Body,
-        read_timeout: Duration,
-    ) -> Result<Option<Bytes>, ApiError> {
+    async fn decompress(&mut self, body: &mut Body, read_timeout: Duration) -> Result<Option<Bytes>> {
         loop {
             // A few compressed bytes can take much CPU time, so let other requests run between the steps.
             tokio::task::coop::consume_budget().await;
@@ -269,7 +265,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Passes the next compressed chunk, or the body's end, to the decompressor.
-    async fn feed_decompressor(&mut self, body: &mut Body, read_timeout: Duration) -> Result<(), ApiError> {
+    async fn feed_decompressor(&mut self, body: &mut Body, read_timeout: Duration) -> Result {
         let chunk = self.receive_at_pace(body, read_timeout).await?;
         if let Some(decompression) = &mut self.decompression {
             decompression.decompressor.push(chunk);
@@ -279,7 +275,7 @@ impl<'a> BodyMemory<'a> {
 
     /// Waits for the memory that the decompressor needs for its next step. Fails at once if that is more than
     /// this request can still get.
-    async fn reserve_for_decompression(&mut self) -> Result<(), ApiError> {
+    async fn reserve_for_decompression(&mut self) -> Result {
         let available = self.max_bytes().saturating_sub(self.bytes);
         let Some(Decompression { decompressor, reservation }) = &mut self.decompression else {
             return Ok(());
@@ -300,11 +296,7 @@ impl<'a> BodyMemory<'a> {
 
     /// Returns the next chunk without decompressing it, or `None` at the body's end. A slow sender is refused
     /// if it holds memory that other requests are waiting for.
-    async fn receive_at_pace(
-        &mut self,
-        body: &mut Body,
-        read_timeout: Duration,
-    ) -> Result<Option<Bytes>, ApiError> {
+    async fn receive_at_pace(&mut self, body: &mut Body, read_timeout: Duration) -> Result<Option<Bytes>> {
         let for_decompressor = self.decompression.as_ref().map(|decompression| &decompression.reservation);
         // `until_too_slow` needs the request's memory account. The body's reservation and the decompressor's
         // both lead to it, so take whichever exists.
@@ -327,7 +319,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Reads a whole body of at most `limit` bytes. Returns `None` if the body is larger.
-    pub(super) async fn read(&mut self, mut body: Body, limit: u64) -> Result<Option<Bytes>, ApiError> {
+    pub(super) async fn read(&mut self, mut body: Body, limit: u64) -> Result<Option<Bytes>> {
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let content_length = body.size_hint().exact().map(to_usize);
         let limit = to_usize(limit);
@@ -350,7 +342,7 @@ impl<'a> BodyMemory<'a> {
         read_timeout: Duration,
         total_bytes: Option<usize>,
         limit: usize,
-    ) -> Result<Option<Bytes>, ApiError> {
+    ) -> Result<Option<Bytes>> {
         let will_exceed_limit = total_bytes.is_some_and(|bytes| bytes > limit);
         let mut whole = Vec::new();
         while let Some(chunk) = self.next_chunk(body, read_timeout).await? {
@@ -399,7 +391,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     /// Reads a body to its end, only to see whether that fails.
-    async fn read_and_discard(&mut self, mut body: Body) -> Result<(), ApiError> {
+    async fn read_and_discard(&mut self, mut body: Body) -> Result {
         let read_timeout = self.app.settings().limits.read_timeout.0;
         loop {
             let chunk = self.next_chunk(&mut body, read_timeout).await?;
@@ -476,7 +468,7 @@ pub(super) async fn verify_compression(
     caller: Caller,
     headers: &HeaderMap,
     body: Body,
-) -> Result<Body, ApiError> {
+) -> Result<Body> {
     let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= MAX_VERIFIED_BYTES);
     let Some(decompressor) = BodyDecompressor::of(headers)? else { return Ok(body) };
     if !is_small {
@@ -499,7 +491,7 @@ pub(super) async fn read_all<'a>(
     caller: Caller,
     headers: &HeaderMap,
     body: Body,
-) -> Result<(Bytes, BodyMemory<'a>), ApiError> {
+) -> Result<(Bytes, BodyMemory<'a>)> {
     let mut memory = BodyMemory::new(app, pipeline, caller).decompressing(BodyDecompressor::of(headers)?);
     let max_bytes = app.settings().limits.max_request.0;
     let body = memory.read(body, max_bytes).await?.ok_or_else(|| {
@@ -512,7 +504,7 @@ pub(super) async fn read_all<'a>(
 
 /// Returns the next chunk of a request's body, or `None` at its end. Fails if the client sends nothing for as
 /// long as `read_timeout`.
-async fn next_raw_chunk(body: &mut Body, read_timeout: Duration) -> Result<Option<Bytes>, ApiError> {
+async fn next_raw_chunk(body: &mut Body, read_timeout: Duration) -> Result<Option<Bytes>> {
     if body.is_end_stream() {
         return Ok(None);
     }
@@ -527,7 +519,7 @@ async fn next_raw_chunk(body: &mut Body, read_timeout: Duration) -> Result<Optio
 
 /// Returns the next frame of a body, or `None` at its end. Fails if none arrives within `read_timeout`, or if
 /// the request is interrupted.
-async fn next_frame(body: &mut Body, read_timeout: Duration) -> Result<Option<Frame<Bytes>>, ApiError> {
+async fn next_frame(body: &mut Body, read_timeout: Duration) -> Result<Option<Frame<Bytes>>> {
     // Most frames are already available, and need no timer.
     let next = match body.frame().now_or_never() {
         Some(available) => available,
@@ -543,7 +535,7 @@ fn timed_out(read_timeout: Duration) -> ApiError {
 
 /// Reserves memory for forwarding a request to the leader, which needs a connection and its buffers. Returns
 /// a `body` that holds the reservation until it has been sent.
-pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body, ApiError> {
+pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body> {
     let body_bytes = body.size_hint().exact().unwrap_or(u64::MAX);
     // The body is streamed, so count at most `MAX_SMALL_BYTES` of it, even if its length is unknown.
     let buffered_bytes = body_bytes.min(MAX_SMALL_BYTES as u64) as usize;

@@ -13,7 +13,7 @@ use super::blocking::blocking;
 use super::extract::{Path, Payload, Query};
 use super::lookup::find;
 use super::manage::{STOP_TIMEOUT, details_after_change, read_definition, revision};
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use crate::pipelines::{Original, Refusal};
 use crate::util::lock;
 
@@ -76,7 +76,7 @@ pub(super) async fn change(
     access: Access,
     headers: HeaderMap,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let job = move || change_definition(&app, &pipeline, &query, &access, (&headers, &body));
     let details = blocking(job).await??;
     Ok(json(StatusCode::OK, &details))
@@ -90,7 +90,7 @@ fn change_definition(
     query: &ChangeQuery,
     access: &Access,
     body: (&HeaderMap, &[u8]),
-) -> Result<PipelineDetails, ApiError> {
+) -> Result<PipelineDetails> {
     if let Some(cluster) = &app.cluster {
         // Apply any change to this pipeline that this server has missed, so that the request isn't checked
         // against an outdated definition.
@@ -122,7 +122,7 @@ fn change_definition(
     Ok(build!(PipelineDetails { changed: Some(is_changed), ..details_after_change(app, &hosted) }))
 }
 
-fn refuse_losses(losses: Vec<String>) -> Result<(), ApiError> {
+fn refuse_losses(losses: Vec<String>) -> Result {
     if losses.is_empty() {
         return Ok(());
     }
@@ -132,7 +132,7 @@ fn refuse_losses(losses: Vec<String>) -> Result<(), ApiError> {
 }
 
 /// Fails if the definition would rename the pipeline.
-fn check_same_name(definition: &Definition, pipeline: &str) -> Result<(), ApiError> {
+fn check_same_name(definition: &Definition, pipeline: &str) -> Result {
     if definition.name == pipeline {
         return Ok(());
     }
@@ -144,11 +144,7 @@ fn check_same_name(definition: &Definition, pipeline: &str) -> Result<(), ApiErr
 /// Checks that the pipeline exists, and is still at `expected`, the revision that the client has edited.
 ///
 /// Returns the pipeline as the client has read it, or `None` if the client has named no revision.
-fn check_revision(
-    app: &Shared,
-    pipeline: &str,
-    expected: Option<&str>,
-) -> Result<Option<Original>, ApiError> {
+fn check_revision(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Original>> {
     let has_replica = app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(pipeline));
     if has_replica && expected.is_none() {
         // Skip `find`, which needs an open pipeline. The edit may correct a definition that keeps the replica

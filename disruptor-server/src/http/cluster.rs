@@ -19,7 +19,7 @@ use super::Shared;
 use super::access::Access;
 use super::blocking::blocking;
 use super::extract::{Path, Payload, Query};
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use crate::app::App;
 use crate::cluster::Cluster;
 
@@ -123,7 +123,7 @@ fn describe_member(
     })
 }
 
-fn cluster(app: &App) -> Result<Arc<Cluster>, ApiError> {
+fn cluster(app: &App) -> Result<Arc<Cluster>> {
     app.cluster.clone().ok_or_else(|| {
         ApiError::new(StatusCode::NOT_FOUND, "this server isn't part of a cluster")
             .code(Code::NoCluster)
@@ -140,7 +140,7 @@ fn cluster(app: &App) -> Result<Arc<Cluster>, ApiError> {
         (status = 200, description = "The cluster's servers and replicated pipelines", body = ClusterDetails),
     ),
 )]
-pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
+pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Response> {
     Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &*cluster(&app)?)))
 }
 
@@ -157,7 +157,7 @@ pub(super) async fn promote(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     access: Access,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     run_command(&app, &access, pipeline, |cluster, name| cluster.promote(name, HANDOVER_TIMEOUT)).await
 }
 
@@ -176,7 +176,7 @@ pub(super) async fn resolve(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     access: Access,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     run_command(&app, &access, pipeline, |cluster, name| cluster.resolve(name, HANDOVER_TIMEOUT)).await
 }
 
@@ -187,7 +187,7 @@ async fn run_command(
     access: &Access,
     pipeline: String,
     command: fn(&Cluster, &str) -> Option<Result<(), disruptor_cluster::Error>>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let cluster = cluster(app)?;
     cluster.ensure_running()?;
     let shared = Arc::clone(&cluster);
@@ -216,7 +216,7 @@ pub(super) async fn join(
     State(app): State<Shared>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let cluster = cluster(&app)?;
     let seed: Seed = super::object::parse(&body, r#"{"seed": "10.0.0.2:7946"}"#)?;
     let (shared, address) = (Arc::clone(&cluster), seed.seed.clone());
@@ -237,7 +237,7 @@ pub(super) async fn join(
     tag = "cluster",
     responses((status = 200, description = "This server has left the cluster", body = ClusterDetails)),
 )]
-pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
+pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<Response> {
     let cluster = cluster(&app)?;
     let shared = Arc::clone(&cluster);
     let still_voting = blocking(move || shared.leave(HANDOVER_TIMEOUT)).await??;
@@ -261,7 +261,7 @@ pub(super) async fn remove_member(
     State(app): State<Shared>,
     Path(node): Path<String>,
     access: Access,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let cluster = cluster(&app)?;
     let shared = Arc::clone(&cluster);
     let name = node.clone();
@@ -297,7 +297,7 @@ pub(super) struct PlanQuery {
 pub(super) async fn plan_recovery(
     State(app): State<Shared>,
     Query(query): Query<PlanQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let cluster = cluster(&app)?;
     let lost: Option<Vec<_>> =
         query.lost.map(|names| names.split(',').map(|it| it.trim().to_owned()).collect());
@@ -341,7 +341,7 @@ fn is_pipeline_list(name: &str) -> bool {
     request_body(content = Option<LostServers>, content_type = "application/json"),
     responses((status = 200, description = "What was recovered", body = ClusterRecovery)),
 )]
-pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -> Result<Response, ApiError> {
+pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -> Result<Response> {
     let cluster = cluster(&app)?;
     let LostServers { lost, .. } = super::object::parse(&body, r#"{"lost": ["n1", "n2"]}"#)?;
     let recovered = blocking(move || cluster.recover(lost.as_deref())).await??;

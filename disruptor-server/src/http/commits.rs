@@ -5,7 +5,7 @@ use std::time::Duration;
 use disruptor_engine::{Sequence, Stream};
 
 use super::lookup::find;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use crate::app::App;
 use crate::pipelines::Hosted;
 use crate::util::poll_until;
@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// server doesn't know of yet.
 ///
 /// The pipeline may be reopened meanwhile, so the caller must look it up again afterwards.
-pub(super) async fn catch_up_with_leader(app: &App, name: &str) -> Result<(), ApiError> {
+pub(super) async fn catch_up_with_leader(app: &App, name: &str) -> Result {
     let Some(cluster) = app.cluster.as_ref().filter(|it| it.has_replica(name)) else { return Ok(()) };
     // Ask the cluster for the last committed sequence, instead of trusting this server's replica. This server
     // may have been cut off or paused, and may not know yet that another leader has replaced it.
@@ -34,7 +34,7 @@ pub(super) async fn catch_up_with_leader(app: &App, name: &str) -> Result<(), Ap
 }
 
 /// Waits until a read of this pipeline sees every event that was acknowledged before, on any server.
-pub(super) async fn make_linearizable(app: &App, hosted: &Hosted) -> Result<(), ApiError> {
+pub(super) async fn make_linearizable(app: &App, hosted: &Hosted) -> Result {
     let Some(cluster) = &app.cluster else { return Ok(()) };
     let definition = hosted.pipeline.spec();
     let log = definition.service.as_deref().unwrap_or(&definition.name);
@@ -60,7 +60,7 @@ pub(super) fn unconfirmed(reason: impl ToString) -> ApiError {
 
 /// Waits until the events below `end` are committed, and fails after `TIMEOUT`. `end` is a closure, so that a
 /// caller can lower it if the stream becomes shorter during the wait.
-pub(super) async fn wait_for_commit(stream: &Stream, end: impl Fn() -> Sequence) -> Result<(), ApiError> {
+pub(super) async fn wait_for_commit(stream: &Stream, end: impl Fn() -> Sequence) -> Result {
     if poll_until(TIMEOUT, POLL_INTERVAL, || stream.committed() >= end()).await {
         return Ok(());
     }

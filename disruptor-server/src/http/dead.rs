@@ -26,7 +26,7 @@ use super::headers::prefers_json;
 use super::lookup::{find, find_as_leader};
 use super::object::expect_empty;
 use super::ownership::refuse_resend_in_replicated_service;
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use crate::letters::{EventId, Settlement, Settlements, dead_letters, scope, stage_of};
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Obstacle;
@@ -115,11 +115,11 @@ pub(super) async fn list(
     Path(pipeline): Path<String>,
     Query(query): Query<DeadQuery>,
     headers: HeaderMap,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find(&app, &pipeline)?;
     let is_one_object = prefers_json(&headers);
     let turn = Arc::clone(&app.listing_letters).lock_owned().await;
-    let read_body = move || -> Result<_, ApiError> {
+    let read_body = move || -> Result<_> {
         let lines = read_lines(&hosted, &query)?;
         Ok((if is_one_object { to_page(&lines) } else { lines }, turn))
     };
@@ -137,7 +137,7 @@ fn to_page(lines: &[u8]) -> Bytes {
 }
 
 /// Reads the pipeline's dead letters that the query selects, as lines of JSON.
-fn read_lines(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
+fn read_lines(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes> {
     let Some(letters) = dead_letters(hosted.pipeline.stream())? else { return Ok(Bytes::new()) };
     let write_lines = |settlements: &Settlements| write_selected(&letters, settlements, query);
     let lines_or_error = hosted.settlements.with_current(&letters, write_lines).map_err(unreadable)?;
@@ -145,11 +145,7 @@ fn read_lines(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes, ApiError> {
 }
 
 /// Returns the dead letters that the query selects, as lines of JSON.
-fn write_selected(
-    letters: &DeadLetters,
-    settlements: &Settlements,
-    query: &DeadQuery,
-) -> Result<BytesMut, ApiError> {
+fn write_selected(letters: &DeadLetters, settlements: &Settlements, query: &DeadQuery) -> Result<BytesMut> {
     let writes_only_data = false;
     let mut listing = Listing {
         query,
@@ -180,7 +176,7 @@ struct Listing<'a> {
 
 impl Listing<'_> {
     /// Appends the selected dead letters, oldest first, until the response is full.
-    fn add_oldest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
+    fn add_oldest_first(&mut self, letters: &DeadLetters) -> Result {
         let from = self.query.from.map_or(0, |from| from.0 as Sequence);
         // Read only from the first to the last number that the response may include. By default, it omits the
         // dead letters that were sent again or dismissed.
@@ -194,7 +190,7 @@ impl Listing<'_> {
     }
 
     /// Appends the selected dead letters, newest first, until the response is full.
-    fn add_newest_first(&mut self, letters: &DeadLetters) -> Result<(), ApiError> {
+    fn add_newest_first(&mut self, letters: &DeadLetters) -> Result {
         let newest = letters.len() as Sequence - 1;
         let mut highest_unread = match &self.query.from {
             Some(from) => newest.min(from.0 as Sequence),
@@ -222,7 +218,7 @@ impl Listing<'_> {
         letters: &DeadLetters,
         first: Sequence,
         last: Sequence,
-    ) -> Result<bool, ApiError> {
+    ) -> Result<bool> {
         // A dead letter is only borrowed while it is read. So first collect the wanted numbers, and then read
         // each of those dead letters again, in reverse order.
         let mut wanted = Vec::new();
@@ -303,7 +299,7 @@ fn letter_not_found(number: Sequence) -> ApiError {
 impl RequestedLetter {
     /// Reads the dead letter with this number, and its settlement, which says whether it was sent again or
     /// dismissed. Fails with 404 if there is no such dead letter.
-    fn find(hosted: &Hosted, number: Sequence) -> Result<Self, ApiError> {
+    fn find(hosted: &Hosted, number: Sequence) -> Result<Self> {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| letter_not_found(number))?;
         let look_up = |settlements: &Settlements| {
             letters.get(number, |letter| Self::new(&letters, number, letter, settlements))
@@ -332,7 +328,7 @@ impl RequestedLetter {
 
     /// Publishes the event again, unless it has been resent already. `data` replaces its data, unless it is
     /// empty.
-    fn resend(&self, hosted: &Hosted, data: &[u8]) -> Result<Published, ApiError> {
+    fn resend(&self, hosted: &Hosted, data: &[u8]) -> Result<Published> {
         let stream = hosted.pipeline.stream();
         let correction = if data.is_empty() { None } else { Some(to_json_line(data)?) };
         if let Some(sequence) = self.earlier_resend(stream, self.settlement) {
@@ -375,7 +371,7 @@ impl RequestedLetter {
     }
 
     /// Fails if a filter or a map would keep the event from `recipient`, so that the letter stays open.
-    fn check_reaches(&self, hosted: &Hosted, recipient: &str, data: Option<&[u8]>) -> Result<(), ApiError> {
+    fn check_reaches(&self, hosted: &Hosted, recipient: &str, data: Option<&[u8]>) -> Result {
         let found = self.letters.get(self.number, |letter| {
             hosted.pipeline.blocker(recipient, &data.map_or(letter.event, |it| letter.event.with_payload(it)))
         })?;
@@ -387,7 +383,7 @@ impl RequestedLetter {
 
     /// Makes the consumer group that gave up on the event deliver it again, unless the event has been retried
     /// or resent already. The caller must record a new retry with `settle`.
-    fn retry_once(&self, hosted: &Hosted) -> Result<Published, ApiError> {
+    fn retry_once(&self, hosted: &Hosted) -> Result<Published> {
         let (number, stream) = (self.number, hosted.pipeline.stream());
         let Some(group) = self.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
             let detail =
@@ -462,7 +458,7 @@ impl RequestedLetter {
     }
 
     /// Marks dead letters of the event as sent again or dismissed. `scopes` says which ones.
-    fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result<(), ApiError> {
+    fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result {
         let saved = hosted.settlements.settle(&self.letters, scopes, self.event, settlement);
         saved.map_err(|error| {
             ApiError::later(format!("cannot record that the dead letter was resent or dismissed: {error}"))
@@ -499,7 +495,7 @@ pub(super) async fn resend(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find_as_leader(&app, &pipeline)?;
     refuse_resend_in_replicated_service(&app, &hosted)?;
     let publish = move || RequestedLetter::find(&hosted, number)?.resend(&hosted, &body);
@@ -507,7 +503,7 @@ pub(super) async fn resend(
 }
 
 /// Puts the data of a correction on one line. Fails if it isn't JSON.
-fn to_json_line(data: &[u8]) -> Result<Vec<u8>, ApiError> {
+fn to_json_line(data: &[u8]) -> Result<Vec<u8>> {
     if let Err(error) = serde_json::from_slice::<IgnoredAny>(data) {
         return Err(ApiError::bad_request(format!("the new data isn't JSON: {error}")));
     }
@@ -517,7 +513,7 @@ fn to_json_line(data: &[u8]) -> Result<Vec<u8>, ApiError> {
 }
 
 /// Fails with 409 unless the correction that was published with this sequence has `line` as its data.
-fn ensure_same_correction(stream: &Stream, sequence: Sequence, line: &[u8]) -> Result<(), ApiError> {
+fn ensure_same_correction(stream: &Stream, sequence: Sequence, line: &[u8]) -> Result {
     let mut consumer = stream.consumer(Start::At(sequence));
     // Retention may have removed the event.
     if consumer.try_next().ok().flatten().is_none_or(|event| event.payload() == line) {
@@ -544,7 +540,7 @@ pub(super) async fn retry(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find_with_writable_groups(&app, &pipeline)?;
     expect_empty(&body, "no body, or resend the dead letter to change its data")?;
     let retry_once = move |hosted: &Hosted| {
@@ -569,7 +565,7 @@ pub(super) async fn retry(
 }
 
 /// Makes a group deliver the event of the dead letter with this number again.
-fn retry_in_group(stream: &Stream, group: &str, number: Sequence) -> Result<(), ApiError> {
+fn retry_in_group(stream: &Stream, group: &str, number: Sequence) -> Result {
     let group = find_group(stream, group).map_err(|it| it.help("create it, or dismiss the dead letter"))?;
     match group.retry(number) {
         Ok(()) => Ok(()),
@@ -592,7 +588,7 @@ fn retry_in_group(stream: &Stream, group: &str, number: Sequence) -> Result<(), 
 pub(super) async fn dismiss(
     State(app): State<Shared>,
     Path((pipeline, number)): Path<(String, Sequence)>,
-) -> Result<StatusCode, ApiError> {
+) -> Result<StatusCode> {
     let hosted = find_as_leader(&app, &pipeline)?;
     let dismiss = move || {
         let letter = RequestedLetter::find(&hosted, number)?;

@@ -7,7 +7,7 @@ use axum::http::header::CONTENT_ENCODING;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use disruptor_decode::Decompressor;
 
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 
 /// NDJSON has no size limit. Beyond the limit for other requests, it may expand at most by this factor, so
 /// that a small request can't fill the disk.
@@ -17,7 +17,7 @@ const MAX_RATIO: u64 = 500;
 pub(super) const SUPPORTED: HeaderValue = HeaderValue::from_static("gzip, zstd");
 
 /// Returns the name of a body's coding, or `None` if the body isn't compressed.
-fn coding(headers: &HeaderMap) -> Result<Option<&'static str>, ApiError> {
+fn coding(headers: &HeaderMap) -> Result<Option<&'static str>> {
     if !headers.contains_key(CONTENT_ENCODING) {
         return Ok(None);
     }
@@ -61,7 +61,7 @@ pub(super) enum Step {
 
 impl BodyDecompressor {
     /// Returns `None` if the body isn't compressed.
-    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Box<Self>>, ApiError> {
+    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Box<Self>>> {
         let Some(name) = coding(headers)? else { return Ok(None) };
         let decompressor = if name == "gzip" { Decompressor::gzip() } else { Decompressor::zstd() };
         Ok(Some(Box::new(Self { name, decompressor, compressed_bytes: 0, decompressed_bytes: 0 })))
@@ -81,7 +81,7 @@ impl BodyDecompressor {
     /// Decompresses the next chunk, or reports that more input is needed. Fails if the body is invalid, or
     /// expands too much. Up to `exempt_bytes` of output are always allowed. Beyond that, the output so far is
     /// limited to `MAX_RATIO` times the input, so that a small request can't fill the disk.
-    pub(super) fn step(&mut self, exempt_bytes: u64) -> Result<Step, ApiError> {
+    pub(super) fn step(&mut self, exempt_bytes: u64) -> Result<Step> {
         let max_bytes = exempt_bytes.max(self.compressed_bytes.saturating_mul(MAX_RATIO));
         if self.decompressed_bytes > max_bytes {
             let detail = format!("the body expands to more than {MAX_RATIO} times its compressed size");

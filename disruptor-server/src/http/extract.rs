@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::Shared;
 use super::body::BodyMemory;
 use super::encoding::BodyDecompressor;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 
 /// The query of a request. Unknown parameters are errors, so that a misspelled one isn't silently ignored.
 pub(super) struct Query<T>(pub(super) T);
@@ -18,7 +18,7 @@ pub(super) struct Query<T>(pub(super) T);
 impl<T: DeserializeOwned + Default, S: Sync> FromRequestParts<S> for Query<T> {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
         if parts.uri.query().is_none_or(str::is_empty) {
             return Ok(Self(T::default()));
         }
@@ -47,7 +47,7 @@ pub(super) struct Path<T>(pub(super) T);
 impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Path<T> {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
         let path = axum::extract::Path::from_request_parts(parts, state).await;
         path.map(|axum::extract::Path(path)| Self(path))
             .map_err(|error| ApiError::invalid_parameter(error.body_text()))
@@ -77,7 +77,7 @@ impl FromRequest<Shared> for Payload {
 
     /// Reads and decompresses the whole body within the memory budget. The memory stays reserved until the
     /// returned bytes are dropped.
-    async fn from_request(request: Request, app: &Shared) -> Result<Self, ApiError> {
+    async fn from_request(request: Request, app: &Shared) -> Result<Self> {
         let caller = *request.extensions().get().expect("the connection has added the caller");
         let is_parsed = is_parsed_into_tree(request.uri().path());
         // `BodyMemory` charges the memory to a pipeline's account. All `Payload`s share the account named "".

@@ -29,7 +29,7 @@ use super::headers::{
     ACCEL_BUFFERING, CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, INSTANCE, LAST_EVENT_ID,
     RESUME_ID,
 };
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use super::{RULES, Shared, upgrade};
 use crate::app::App;
 use crate::cluster::Cluster;
@@ -202,11 +202,7 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
 impl Leader {
     /// Finds the server to forward a request with these headers to. Returns `None` if this server leads the
     /// pipeline, or if the pipeline isn't replicated.
-    pub(super) async fn find(
-        app: &App,
-        pipeline: &str,
-        headers: &HeaderMap,
-    ) -> Result<Option<Self>, ApiError> {
+    pub(super) async fn find(app: &App, pipeline: &str, headers: &HeaderMap) -> Result<Option<Self>> {
         let Some(cluster) = app.cluster.clone() else { return Ok(None) };
         let Some(status) = wait_for_status(app, &cluster, pipeline).await else { return Ok(None) };
         if status.role == Role::Leader {
@@ -226,7 +222,7 @@ impl Leader {
     }
 
     /// Returns the URL of the same resource on the leader.
-    fn url_for(&self, target: &Uri) -> Result<Uri, ApiError> {
+    fn url_for(&self, target: &Uri) -> Result<Uri> {
         let path = target.path_and_query().map_or("", |path| path.as_str());
         format!("{}{path}", self.url).parse().map_err(|error| {
             ApiError::later(format!("the URL of the leader `{}` is invalid: {error}", self.node))
@@ -236,7 +232,7 @@ impl Leader {
 
     /// Returns a 307 response that points to the same resource on the leader. Its body has the format of an
     /// error, for clients that don't follow redirects.
-    fn redirect(&self, target: &Uri) -> Result<Response, ApiError> {
+    fn redirect(&self, target: &Uri) -> Result<Response> {
         let address = HeaderValue::try_from(self.url_for(target)?.to_string()).expect("a URI is a value");
         let failure =
             ApiError::new(StatusCode::TEMPORARY_REDIRECT, format!("`{}` leads the pipeline", self.node))
@@ -251,7 +247,7 @@ impl Leader {
         app: &Shared,
         caller: Caller,
         mut request: Request<Body>,
-    ) -> Result<Response, ApiError> {
+    ) -> Result<Response> {
         let node = self.node.clone();
         let address = self.url_for(request.uri())?;
         let connection = take_connection(&mut request);
@@ -293,7 +289,7 @@ impl Leader {
         request: &mut Request<Body>,
         address: Uri,
         is_upgrade: bool,
-    ) -> Result<(), ApiError> {
+    ) -> Result {
         let mut headers = select_headers(request.headers(), &REQUEST_HEADERS);
         if is_upgrade {
             headers.extend(select_headers(request.headers(), &upgrade::HEADERS));
@@ -387,7 +383,7 @@ async fn wait_for_response(
     pending_response: ResponseFuture,
     node: &str,
     give_up: &mut GiveUpSignal,
-) -> Result<Response<Incoming>, ApiError> {
+) -> Result<Response<Incoming>> {
     tokio::select! {
         biased;
         result = pending_response => match result {
@@ -411,7 +407,7 @@ fn start_relay(
     client_upgrade: OnUpgrade,
     leader_response: Response<Incoming>,
     give_up: GiveUpSignal,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let memory = app.memory.client(caller.address).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
     let memory =
         memory.ok_or_else(|| refuse_for_memory(app, "the server has no memory to relay a connection now"))?;
@@ -429,11 +425,7 @@ fn start_relay(
 }
 
 /// Returns the response of the leader `node` as the client gets it. Its body ends when `give_up` completes.
-async fn pass_back(
-    response: Response<Incoming>,
-    node: String,
-    give_up: GiveUpSignal,
-) -> Result<Response, ApiError> {
+async fn pass_back(response: Response<Incoming>, node: String, give_up: GiveUpSignal) -> Result<Response> {
     let status = response.status();
     let headers = select_headers(response.headers(), &RESPONSE_HEADERS);
     let body = response.into_body();

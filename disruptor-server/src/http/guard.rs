@@ -26,7 +26,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode
 
 use super::access::{Access, Reach, Rule, ServedBy};
 use super::connection::Connection;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use super::target::is_events_route;
 use super::{RULES, Shared, page, unknown_route, wrong_method};
 use crate::app::{App, Policy};
@@ -55,7 +55,7 @@ pub(super) fn check<B>(
     request: &Request<B>,
     now: Instant,
     access: &mut Access,
-) -> Result<Vec<HeaderValue>, ApiError> {
+) -> Result<Vec<HeaderValue>> {
     let settings = app.settings();
     // Exempt probes from the rate limit. Busy clients may share the prober's address, and a rejected probe
     // would get the server restarted, or taken out of service.
@@ -119,7 +119,7 @@ fn too_many_requests(policy: &Policy, client: &Client) -> ApiError {
 
 /// Rejects several `Host` headers, because a proxy and this server could each use a different one (RFC 9112,
 /// section 3.2). A request without `Host` is accepted, because simple clients send none.
-fn check_single_host(headers: &HeaderMap) -> Result<(), ApiError> {
+fn check_single_host(headers: &HeaderMap) -> Result {
     let hosts = headers.get_all(HOST).iter().count();
     if hosts > 1 {
         return Err(ApiError::bad_request(format!("the request has {hosts} `Host` headers")).help("send one"));
@@ -129,7 +129,7 @@ fn check_single_host(headers: &HeaderMap) -> Result<(), ApiError> {
 
 /// Rejects a request that changes something, if it has an `If-Match` or `If-None-Match` header that its route
 /// would ignore.
-fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Result<(), ApiError> {
+fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Result {
     if method.is_safe() {
         return Ok(());
     }
@@ -161,7 +161,7 @@ fn authorize(
     path: &str,
     headers: &HeaderMap,
     access: &mut Access,
-) -> Result<(), ApiError> {
+) -> Result {
     let (rule, pipeline) = match RULES.find(method, path) {
         Ok(found) => found,
         // `RULES` has no such route. Reject the request here instead of passing it to the router, so that a
@@ -190,7 +190,7 @@ fn identify_for_route(
     reach: Reach,
     method: &Method,
     pipeline: Option<&str>,
-) -> Result<Arc<Token>, ApiError> {
+) -> Result<Arc<Token>> {
     // A plain ticket names no user. It must be signed for reading this pipeline, or for connecting to this
     // service. `None` means that the route accepts no plain ticket.
     let plain_purpose = pipeline.and_then(|name| plain_ticket_purpose(reach, method, name));
@@ -201,7 +201,7 @@ fn identify_for_route(
 }
 
 /// Fails unless the token covers what a route concerns: the pipeline in its path, or else the whole server.
-fn require_scope(app: &App, access: &Access, reach: Reach, pipeline: Option<&str>) -> Result<(), ApiError> {
+fn require_scope(app: &App, access: &Access, reach: Reach, pipeline: Option<&str>) -> Result {
     match (reach, pipeline) {
         // These routes need no scope, or their handlers apply it.
         (Reach::Public | Reach::Filtered, _) => Ok(()),

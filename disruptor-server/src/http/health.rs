@@ -17,7 +17,7 @@ use super::Shared;
 use super::access::Access;
 use super::extract::Path;
 use super::lookup::{find, is_replicated};
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use crate::observe::{CLUSTER, HttpMetrics};
 
 /// Check the health of the server and all its pipelines
@@ -91,11 +91,11 @@ pub(super) async fn live() -> StatusCode {
     tag = "server",
     responses((status = 204, description = "Clients can be sent to the server")),
 )]
-pub(super) async fn ready(State(app): State<Shared>) -> Result<StatusCode, ApiError> {
+pub(super) async fn ready(State(app): State<Shared>) -> Result<StatusCode> {
     check_ready(&app).map(|()| StatusCode::NO_CONTENT)
 }
 
-pub(super) fn check_ready(app: &Shared) -> Result<(), ApiError> {
+pub(super) fn check_ready(app: &Shared) -> Result {
     let reason = app.observer.why_not_ready(app.started.elapsed());
     reason
         .map_or(Ok(()), |reason| Err(ApiError::later(reason).help("ask another server, and see the alerts")))
@@ -121,7 +121,7 @@ fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response
 pub(super) async fn pipeline_health(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let (state, problem) = state_and_problem(&app, &pipeline)?;
     // The alerts are evaluated only periodically, so raise the status if the current state is worse than they
     // show.
@@ -141,7 +141,7 @@ pub(super) async fn pipeline_health(
 
 /// Returns the state of a pipeline, and its problem if it has one. A pipeline is either served by this
 /// server, or run by the program that embeds the server. If one of each has this name, the served one counts.
-fn state_and_problem(app: &Shared, name: &str) -> Result<(PipelineState, Option<String>), ApiError> {
+fn state_and_problem(app: &Shared, name: &str) -> Result<(PipelineState, Option<String>)> {
     // `outages` returns a new map, so `remove` changes no shared state.
     let outage = app.outages().0.remove(name);
     let embedded = app.observer.embedded_status(name);
@@ -206,7 +206,7 @@ pub(super) async fn metrics(State(app): State<Shared>, access: Access) -> Respon
 pub(super) async fn pipeline_metrics(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let is_embedded = app.observer.embedded_status(&pipeline).is_some();
     if !is_embedded {
         // Fail unless a served pipeline with this name is open.

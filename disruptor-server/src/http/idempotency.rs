@@ -3,7 +3,7 @@
 use axum::http::HeaderMap;
 
 use super::headers::IDEMPOTENCY_KEY;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 
 /// The prefixes of the ids that the server assigns to timers, resent dead letters, events from other
 /// pipelines and events from inputs.
@@ -13,7 +13,7 @@ const MAX_KEY_BYTES: usize = 1000;
 
 /// Returns the key in the header `Idempotency-Key`, or `None` if there is no such header. Fails if the key is
 /// invalid, or if the request has several different ones.
-pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>> {
     let mut keys = headers.get_all(IDEMPOTENCY_KEY).iter();
     let Some(first) = keys.next() else { return Ok(None) };
     // A value that isn't ASCII text becomes the empty key, which is refused below.
@@ -26,7 +26,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiEr
 
 /// Returns the key in the value of an `Idempotency-Key` header, without any quotes around it. Fails if the
 /// key is empty or too long, has anything but visible ASCII characters, or has a reserved prefix.
-fn check_key(key: &str) -> Result<&str, ApiError> {
+fn check_key(key: &str) -> Result<&str> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
     // forms. An empty pair of quotes isn't stripped, so it counts as a key of two characters.
     let between_quotes = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));

@@ -13,7 +13,7 @@ use axum::http::header::ETAG;
 use axum::http::{HeaderName, HeaderValue};
 use disruptor_engine::Sequence;
 
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use crate::pipelines::{Hosted, Instance};
 
 /// The last event that a reader has received: `41@2026-12-20T21:39:00.123456789Z`, or `41` if the event's
@@ -29,7 +29,7 @@ pub(super) struct LastEvent {
 impl FromStr for LastEvent {
     type Err = ApiError;
 
-    fn from_str(text: &str) -> Result<Self, ApiError> {
+    fn from_str(text: &str) -> Result<Self> {
         parse_id(text).ok_or_else(|| {
             ApiError::invalid_parameter("the last event's id must be a sequence, or SEQUENCE@TIME")
                 .help("use the event's `sequence` and `time`, as in 41@2026-12-20T21:39:00.123456789Z")

@@ -27,7 +27,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::connection::{CONNECTION_BYTES, Connection};
 use super::guard::Probe;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use super::socket::Socket;
 use super::{Shared, body, health, quick};
 use crate::tls::Acceptor;
@@ -136,12 +136,7 @@ struct Admitted {
 
 /// Reserves the memory for a new connection. Fails if there is no memory, or if too many connections are
 /// `open` already. `max_sockets` is how many connections the OS's limit of open files allows.
-fn admit_connection(
-    app: &Shared,
-    peer: SocketAddr,
-    open: usize,
-    max_sockets: usize,
-) -> Result<Admitted, ApiError> {
+fn admit_connection(app: &Shared, peer: SocketAddr, open: usize, max_sockets: usize) -> Result<Admitted> {
     let configured_limit = app.settings().limits.connections;
     if open >= configured_limit.min(max_sockets) {
         // Relaxed: the counter guards no other data.

@@ -7,7 +7,7 @@ use disruptor_api::{Code, Problem};
 use disruptor_engine::PublishError;
 
 use super::access::Access;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use crate::app::App;
 use crate::pipelines::Hosted;
 use crate::services::ServiceHost;
@@ -19,7 +19,7 @@ const CREATE_HELP: &str = "create it with POST /api/v1/disruptor";
 
 /// Returns the pipeline with this name. The error is 503 instead of 404 if the pipeline isn't open, but
 /// exists or may exist.
-pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
+pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>> {
     app.pipelines.get(name).ok_or_else(|| explain_absence(app, name))
 }
 
@@ -83,7 +83,7 @@ pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -
 /// Returns a pipeline for a change that only its leader may make, and fails on a standby.
 ///
 /// A standby forwards most such requests before they reach a handler, but the leader may have just changed.
-pub(super) fn find_as_leader(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
+pub(super) fn find_as_leader(app: &App, name: &str) -> Result<Arc<Hosted>> {
     let hosted = find(app, name)?;
     // A replica that is stopping has no status any more, while its pipeline is still open.
     match &app.cluster {
@@ -100,7 +100,7 @@ pub(super) fn is_replicated(app: &App, name: &str) -> bool {
 }
 
 /// Returns the service whose log this pipeline is.
-pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, ApiError> {
+pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>> {
     hosted.pipeline.service().cloned().ok_or_else(|| {
         let name = hosted.pipeline.spec().name.as_str();
         // This server runs no service on this pipeline, so explain why. A service `NAME` has two pipelines,
@@ -124,7 +124,7 @@ pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>, ApiError> 
 }
 
 /// Returns an error if the pipeline has no stage with this name.
-pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result<(), ApiError> {
+pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result {
     let names = hosted.pipeline.stage_names();
     if names.iter().any(|name| name == stage) {
         return Ok(());

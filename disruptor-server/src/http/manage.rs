@@ -23,7 +23,7 @@ use super::extract::{Path, Payload, Query};
 use super::headers::media_type;
 use super::lookup::{find, find_as_leader};
 use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_service};
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use crate::app::App;
 use crate::auth::Role;
 use crate::observe::closed_status;
@@ -35,7 +35,7 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 const REVISION_HEX_DIGITS: usize = 16;
 
-fn details(app: &App, hosted: &Hosted) -> Result<PipelineDetails, ApiError> {
+fn details(app: &App, hosted: &Hosted) -> Result<PipelineDetails> {
     let first = hosted.pipeline.stream().first_sequence()?;
     Ok(details_from(app, hosted, first))
 }
@@ -161,7 +161,7 @@ pub(super) async fn create(
     access: Access,
     headers: HeaderMap,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let definition = read_definition(&app, &access, (&headers, &body), None).map_err(ApiError::definition)?;
     // Limit the concurrent creations, so that a burst of them doesn't occupy all blocking threads.
     let _permit = app.pipelines.creations.acquire().await.expect("the semaphore is never closed");
@@ -224,7 +224,7 @@ pub(super) async fn get(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     access: Access,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find(&app, &pipeline)?;
     // Events that a service writes are synced with a delay. Sync them now, so that the response counts them.
     hosted.flush().await;
@@ -246,10 +246,7 @@ pub(super) async fn get(
     tag = "pipelines",
     responses((status = 204, description = "It is deleted")),
 )]
-pub(super) async fn delete(
-    State(app): State<Shared>,
-    Path(pipeline): Path<String>,
-) -> Result<StatusCode, ApiError> {
+pub(super) async fn delete(State(app): State<Shared>, Path(pipeline): Path<String>) -> Result<StatusCode> {
     refuse_deletion_if_service_runs(&app, &pipeline)?;
     let shared = Arc::clone(&app);
     let name = pipeline.clone();
@@ -277,10 +274,7 @@ pub(super) async fn delete(
     tag = "pipelines",
     responses((status = 200, description = "They run", body = PipelineStatus)),
 )]
-pub(super) async fn start(
-    State(app): State<Shared>,
-    Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+pub(super) async fn start(State(app): State<Shared>, Path(pipeline): Path<String>) -> Result<Response> {
     let hosted = find_as_leader(&app, &pipeline)?;
     refuse_start_or_stop_of_service(&hosted)?;
     let status = blocking(move || {
@@ -309,10 +303,7 @@ pub(super) async fn start(
         (status = 202, description = "Some stages are still handling an event", body = PipelineStatus),
     ),
 )]
-pub(super) async fn stop(
-    State(app): State<Shared>,
-    Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+pub(super) async fn stop(State(app): State<Shared>, Path(pipeline): Path<String>) -> Result<Response> {
     let hosted = find_as_leader(&app, &pipeline)?;
     refuse_start_or_stop_of_service(&hosted)?;
     let stopped = blocking(move || {
@@ -370,7 +361,7 @@ pub(super) async fn topology(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<TopologyQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let topology = find(&app, &pipeline)?.pipeline.topology();
     Ok(match query.format.unwrap_or_default() {
         TopologyFormat::Json => json(StatusCode::OK, &topology),
@@ -393,7 +384,7 @@ pub(super) async fn validate(
     access: Access,
     headers: HeaderMap,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     if body.is_empty() {
         return Err(
             ApiError::bad_request("the request has no definition").help("send one: {\"name\": \"orders\"}")

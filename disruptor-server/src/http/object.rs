@@ -3,10 +3,10 @@
 use disruptor_api::Code;
 use serde::de::DeserializeOwned;
 
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 
 /// Parses a JSON object. An empty body or `null` counts as `{}`. An error suggests sending `example`.
-pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T, ApiError> {
+pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T> {
     let body = disruptor_decode::to_string(body)?;
     // Reject an array here, because serde would accept it as the list of a struct's fields.
     if body.trim_start().starts_with('[') {
@@ -23,7 +23,7 @@ pub(super) fn parse<T: DeserializeOwned>(body: &[u8], example: &str) -> Result<T
 }
 
 /// Rejects a body that would be ignored. Many clients send `{}` with every request, so that is accepted.
-pub(super) fn expect_empty(body: &[u8], example: &str) -> Result<(), ApiError> {
+pub(super) fn expect_empty(body: &[u8], example: &str) -> Result {
     #[derive(serde::Deserialize)]
     #[serde(deny_unknown_fields)]
     struct NoFields {}

@@ -13,6 +13,8 @@ use utoipa::{IntoResponses, ToSchema};
 
 use crate::pipelines::{self, OUTDATED};
 
+pub(crate) type Result<T = (), E = ApiError> = std::result::Result<T, E>;
+
 /// Why a request failed. It is boxed, so that results stay small.
 #[derive(Clone, Debug, Serialize, ToSchema, derive_more::From)]
 #[schema(as = Failure)] // the name in generated clients

@@ -20,7 +20,7 @@ use super::blocking::blocking;
 use super::extract::{Count, Path, Payload, Query};
 use super::guard::ticket_purpose;
 use super::lookup::{find, is_replicated, service_of};
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use crate::auth::Token;
 
 const DEFAULT_TTL_SECONDS: u64 = 300;
@@ -63,7 +63,7 @@ pub(super) async fn create_ticket(
     Query(query): Query<TicketQuery>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     if !matches!(body.trim_ascii(), b"" | b"{}" | b"null") {
         return Err(
             ApiError::bad_request("this route takes no body").help("set the lifetime with `?ttl=SECONDS`")
@@ -91,7 +91,7 @@ pub(super) async fn create_ticket(
 }
 
 /// Returns the lifetime that the query asks for, or the default. Fails if it is out of range.
-fn checked_ttl_seconds(query: &TicketQuery) -> Result<u64, ApiError> {
+fn checked_ttl_seconds(query: &TicketQuery) -> Result<u64> {
     let ttl_seconds = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
     if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
         let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
@@ -102,7 +102,7 @@ fn checked_ttl_seconds(query: &TicketQuery) -> Result<u64, ApiError> {
 
 /// Checks that the pipeline is open. If the ticket is for an end user (`query.subject`), the pipeline must
 /// also be a service.
-fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result<(), ApiError> {
+fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result {
     // Skip both checks for a replicated pipeline. It is closed for a moment during a failover, which is just
     // when browsers need new tickets.
     if is_replicated(app, pipeline) {
@@ -122,7 +122,7 @@ async fn sign_ticket(
     pipeline: &str,
     query: TicketQuery,
     expiry: u64,
-) -> Result<String, ApiError> {
+) -> Result<String> {
     // With `query.connect`, the ticket can only open a connection to the service. That option is ignored if
     // the ticket is for an end user (`query.subject`): such a ticket always covers the whole service.
     let only_connects = query.connect == Some(true) && query.subject.is_none();
@@ -134,7 +134,7 @@ async fn sign_ticket(
 }
 
 /// Checks that the request's token may issue tickets for end users, and that `subject` is a valid user name.
-fn checked_issuer(access: Access, subject: &str) -> Result<Arc<Token>, ApiError> {
+fn checked_issuer(access: Access, subject: &str) -> Result<Arc<Token>> {
     // Even a server without tokens issues these tickets, so that a service can tell its users apart during
     // development. Such a server uses `Token::open`, which allows everything.
     let grant = access.grant.unwrap_or_else(|| Arc::new(Token::open()));

@@ -17,7 +17,7 @@ use tokio_tungstenite::tungstenite::error::ProtocolError;
 use tokio_tungstenite::tungstenite::handshake::server::create_response_with_body;
 
 use super::connection::CONNECTION_BYTES;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 
 /// The headers of a handshake's request and response.
 pub(super) const HEADERS: [HeaderName; 5] =
@@ -45,7 +45,7 @@ impl<S: Sync> FromRequestParts<S> for Handshake {
 
 impl Handshake {
     /// Returns the response that switches protocols, and the connection once it has been sent.
-    pub(super) fn accept(mut self, headers: &HeaderMap) -> Result<(Response, OnUpgrade), ApiError> {
+    pub(super) fn accept(mut self, headers: &HeaderMap) -> Result<(Response, OnUpgrade)> {
         self.0.headers_mut().clone_from(headers);
         let error = match (create_response_with_body(&self.0, Body::empty), self.0.into_body()) {
             (Ok(response), Some(upgrade)) => return Ok((response, upgrade)),

@@ -14,7 +14,7 @@ use super::access::Access;
 use super::blocking::blocking;
 use super::extract::{Count, Path, Query};
 use super::lookup::find;
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use super::reachability::unreachable_leaders;
 use crate::util::lock;
 
@@ -27,7 +27,7 @@ use crate::util::lock;
     tag = "server",
     responses((status = 200, description = "The active alerts; empty if there are none", body = Vec<Alert>)),
 )]
-pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response, ApiError> {
+pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response> {
     app.pipelines.wait_while_opening().await;
     let overview = evaluate(&app, &access, AlertOverrides::default()).await?;
     Ok(json(StatusCode::OK, &overview.alerts))
@@ -48,7 +48,7 @@ pub(super) async fn overview(
     State(app): State<Shared>,
     Query(overrides): Query<AlertOverrides>,
     access: Access,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     // A starting server lists only some of its pipelines.
     app.pipelines.wait_while_opening().await;
     // A server without tokens checks no access, so the caller has no role to show.
@@ -59,7 +59,7 @@ pub(super) async fn overview(
 }
 
 /// Returns the overview that the caller may see.
-async fn evaluate(app: &Shared, access: &Access, overrides: AlertOverrides) -> Result<Overview, ApiError> {
+async fn evaluate(app: &Shared, access: &Access, overrides: AlertOverrides) -> Result<Overview> {
     let shared = Arc::clone(app);
     let gathering = blocking(move || gather(&shared, &overrides));
     // Both wait for a leader that doesn't respond, so they run at the same time.
@@ -115,7 +115,7 @@ pub(super) struct HistoryQuery {
 }
 
 impl HistoryQuery {
-    fn points(&self) -> Result<Option<u64>, ApiError> {
+    fn points(&self) -> Result<Option<u64>> {
         match self.points {
             Some(Count(0)) => Err(ApiError::invalid_parameter("`points` must be at least 1")),
             points => Ok(points.map(|points| points.0)),
@@ -135,7 +135,7 @@ pub(super) async fn history(
     State(app): State<Shared>,
     Query(query): Query<HistoryQuery>,
     access: Access,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let points = query.points()?;
     let mut history = lock(&app.observer.history).all(query.span.unwrap_or_default(), points);
     history.pipelines.retain(|pipeline| access.allows(&app, &pipeline.name));
@@ -156,7 +156,7 @@ pub(super) async fn pipeline_history(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<HistoryQuery>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     // A program that embeds the server may have its own agents and `disruptor!` pipelines. They have a
     // history too, but `find` would refuse their names, because it knows only served pipelines.
     let is_embedded = app.observer.embedded_status(&pipeline).is_some();

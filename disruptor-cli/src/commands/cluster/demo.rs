@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use disruptor_client::{Client, Definition};
 
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use layout::{Layout, NODES};
 use process::{Group, Process};
 
@@ -44,7 +44,7 @@ pub(crate) struct Demo {
 }
 
 impl Demo {
-    pub(super) fn run(self) -> Result<(), CommandError> {
+    pub(super) fn run(self) -> Result {
         let unusable = |error: io::Error| {
             CommandError::new(Code::Failed, format!("cannot use {}: {error}", self.data.display()))
                 .help("choose another directory with `--data`")
@@ -79,7 +79,7 @@ impl Demo {
     }
 
     /// Waits until a server has the pipeline `orders` or the program's services, with a leader and all voters.
-    fn wait_until_ready(&self, processes: &mut [Process], index: usize) -> Result<(), CommandError> {
+    fn wait_until_ready(&self, processes: &mut [Process], index: usize) -> Result {
         let deadline = Instant::now() + START_TIMEOUT;
         let client = Client::builder(&processes[index].url).retry_for(Duration::ZERO).build()?;
         while let Err(failure) = self.check(&client) {
@@ -95,7 +95,7 @@ impl Demo {
         Ok(())
     }
 
-    fn check(&self, client: &Client) -> Result<(), CommandError> {
+    fn check(&self, client: &Client) -> Result {
         // Accept status 409 (conflict), because an earlier run may have created the pipeline with a different
         // definition.
         if self.program.is_none()

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::output::{Format, show};
 
 const MEMBERS: &[&str] = &["name", "state", "url", "leads", "copies", "lag", "version"];
@@ -81,7 +81,7 @@ A server that still runs uses `disruptor cluster leave` instead.")]
 }
 
 impl Cluster {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let client = || client::connect(shared);
         match self {
             Self::Members => {
@@ -137,7 +137,7 @@ impl Cluster {
 
 /// Shows rows that have a `state` and a `lag`. A server reports its own lag, so a table shows none for a
 /// server that doesn't respond.
-fn show_with_lag(format: Format, mut rows: Value, fields: &[&str]) -> Result<(), CommandError> {
+fn show_with_lag(format: Format, mut rows: Value, fields: &[&str]) -> Result {
     for row in rows.as_array_mut().expect("they are rows") {
         if !format.is_data() && row["state"] != "alive" {
             row["lag"] = json!("?");

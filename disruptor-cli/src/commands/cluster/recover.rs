@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::output::{confirm, plain, show};
 
 const QUESTION: &str = "Drop the acknowledged events that only the lost servers have?";
@@ -32,7 +32,7 @@ pub(crate) struct Recover {
 }
 
 impl Recover {
-    pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(super) fn run(self, shared: &Shared) -> Result {
         let client = client::connect(shared)?;
         let plan = client.recovery_plan(&self.lost)?;
         let recovery = if plan.list.is_none() && plan.replicas.is_empty() && !plan.closed {

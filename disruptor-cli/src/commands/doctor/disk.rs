@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::statfs;
 
 use super::Finding;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::duration;
 
 /// How long the disk is measured.
@@ -17,7 +17,7 @@ const MEASURING_TIME: Duration = Duration::from_millis(700);
 const IN_MEMORY: [u64; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Checks the disk that holds a directory. If the directory doesn't exist yet, uses its parent.
-pub(super) fn inspect(data: &Path) -> Result<[Finding; 2], CommandError> {
+pub(super) fn inspect(data: &Path) -> Result<[Finding; 2]> {
     let directory = data.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("."));
     let failed = |error: &dyn std::fmt::Display| {
         let text = format!("cannot write to {}: {error}", directory.display());

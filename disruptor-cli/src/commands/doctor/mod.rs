@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::arguments::Shared;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::output::show;
 
 /// Check this machine for sources of latency: cores, huge pages, limits, the disk
@@ -44,7 +44,7 @@ impl Finding {
 }
 
 impl Doctor {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let findings = inspect(&self.data)?;
         show(shared.output, &report(&findings), &["part", "found", "advice"])?;
         if findings.iter().all(|finding| finding.advice.is_none()) {
@@ -55,7 +55,7 @@ impl Doctor {
 }
 
 /// Checks the machine, and the disk that holds this directory.
-pub(crate) fn inspect(data: &Path) -> Result<Vec<Finding>, CommandError> {
+pub(crate) fn inspect(data: &Path) -> Result<Vec<Finding>> {
     let mut findings = machine::inspect(Path::new("/"));
     findings.extend(disk::inspect(data)?);
     Ok(findings)

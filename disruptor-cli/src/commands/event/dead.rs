@@ -7,7 +7,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::client::Client;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Result};
 use crate::output::{Format, plain, show, write_item};
 
 /// List dead letters: events that a stage failed to handle, with the reasons
@@ -41,7 +41,7 @@ pub(crate) struct Dismiss {
 }
 
 impl Dismiss {
-    pub(super) fn run(self, client: &Client) -> Result<(), CommandError> {
+    pub(super) fn run(self, client: &Client) -> Result {
         let pipeline = client.pipeline(&self.pipeline);
         self.numbers.iter().try_for_each(|number| Ok(pipeline.dismiss(*number)?))
     }
@@ -70,7 +70,7 @@ pub(crate) struct Retry {
 }
 
 impl Retry {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result {
         let (pipeline, mut numbers) = (client.pipeline(&self.pipeline), self.numbers);
         if self.all {
             let mut letters = pipeline.dead_letters();
@@ -92,7 +92,7 @@ fn send_each(
     numbers: Vec<u64>,
     format: Format,
     send: impl Fn(u64) -> Result<Published, disruptor_client::Error>,
-) -> Result<(), CommandError> {
+) -> Result {
     let (mut sent, mut refusal) = (vec![], None);
     for number in numbers {
         let published = match send(number) {
@@ -142,7 +142,7 @@ pub(crate) struct Resend {
 }
 
 impl Dead {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result {
         let letters = client.pipeline(&self.pipeline).dead_letters().from(self.from.unwrap_or(0));
         let letters = match self.stage {
             Some(stage) => letters.stage(stage),
@@ -174,7 +174,7 @@ impl Dead {
 }
 
 impl Resend {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result {
         let (pipeline, mut numbers) = (client.pipeline(&self.pipeline), self.numbers);
         if self.all {
             let letters = pipeline.dead_letters();

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::client::Client;
-use crate::failure::CommandError;
+use crate::failure::Result;
 use crate::output::{Format, show};
 
 /// The time between two requests.
@@ -33,7 +33,7 @@ pub(crate) struct Generate {
 }
 
 impl Generate {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result {
         let pipeline = client.pipeline(&self.pipeline);
         let count = self.count.unwrap_or(u64::MAX);
         let (begun, mut sent, mut last) = (Instant::now(), 0, Value::Null);

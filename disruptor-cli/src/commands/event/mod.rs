@@ -10,7 +10,7 @@ use clap::Subcommand;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::CommandError;
+use crate::failure::Result;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Event {
@@ -26,7 +26,7 @@ pub(crate) enum Event {
 }
 
 impl Event {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         match self {
             Self::Publish(publish) => publish.run(shared),
             Self::Batch(batch) => batch.into_publish().run(shared),

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::source::{Decoding, Source, unreadable};
 use crate::arguments::Shared;
 use crate::client::{self, Client, RETRY_TIMEOUT};
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Result};
 use crate::output::{Format, show};
 
 const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"];
@@ -167,7 +167,7 @@ impl Batch {
 }
 
 impl Publish {
-    pub(super) fn run(mut self, shared: &Shared) -> Result<(), CommandError> {
+    pub(super) fn run(mut self, shared: &Shared) -> Result {
         let is_one_argument = self.data.len() == 1 && self.data != ["-"];
         if !self.envelope.attribute.is_empty() && !is_one_argument && !self.whole {
             return Err(CommandError::usage("`--attribute` describes a single event")
@@ -225,11 +225,7 @@ impl Publish {
     }
 
     /// Publishes the events of a file or of the standard input.
-    fn publish_input(
-        &self,
-        shared: &Shared,
-        mut input: impl Read + Send + 'static,
-    ) -> Result<(), CommandError> {
+    fn publish_input(&self, shared: &Shared, mut input: impl Read + Send + 'static) -> Result {
         let pipeline = client::pipeline_with_retries(shared, &self.pipeline, RETRY_TIMEOUT)?;
         if self.whole {
             let mut whole = Vec::new();
@@ -249,12 +245,7 @@ impl Publish {
         )
     }
 
-    fn publish_lines(
-        &self,
-        format: Format,
-        pipeline: &Pipeline,
-        mut source: Source,
-    ) -> Result<(), CommandError> {
+    fn publish_lines(&self, format: Format, pipeline: &Pipeline, mut source: Source) -> Result {
         let id = &self.envelope.id;
         let (mut total, mut last, mut requests) = (0, (None, None), 0);
         let mut is_duplicate = true;
@@ -304,7 +295,7 @@ impl Publish {
 }
 
 /// Returns all remaining events, because a condition applies to one request.
-fn take_whole(source: &mut Source) -> Result<Vec<u8>, CommandError> {
+fn take_whole(source: &mut Source) -> Result<Vec<u8>> {
     let mut whole = Vec::new();
     loop {
         let lines = source.take_all(MAX_REQUEST_EVENTS)?;
@@ -315,7 +306,7 @@ fn take_whole(source: &mut Source) -> Result<Vec<u8>, CommandError> {
     }
 }
 
-fn print(format: Format, published: &Published) -> Result<(), CommandError> {
+fn print(format: Format, published: &Published) -> Result {
     show(format, &to_json(published), FIELDS)
 }
 

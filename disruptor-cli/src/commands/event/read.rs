@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{Format, plain, write_item};
 
 /// Print the events of a pipeline
@@ -101,7 +101,7 @@ struct Event<'a> {
 }
 
 impl Read {
-    pub(super) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(super) fn run(self, shared: &Shared) -> Result {
         let retry_for = if self.follow { Duration::MAX } else { Duration::from_secs(60) };
         let mut read = client::pipeline_with_retries(shared, &self.pipeline, retry_for)?.read();
         read = match self.from.as_deref() {
@@ -150,13 +150,7 @@ impl Read {
         }
     }
 
-    fn print(
-        &self,
-        sequence: i64,
-        line: &[u8],
-        format: Format,
-        out: &mut impl Write,
-    ) -> Result<(), CommandError> {
+    fn print(&self, sequence: i64, line: &[u8], format: Format, out: &mut impl Write) -> Result {
         if format == Format::Json && !self.data {
             return Ok(out.write_all(line)?);
         }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use super::create::read_document;
 use super::delete;
 use crate::client::Client;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Result};
 use crate::output::{Format, confirm, show};
 
 /// Create or update pipelines to match a file
@@ -64,7 +64,7 @@ struct Difference {
 }
 
 /// Returns the definitions of a file, each with its JSON pointer.
-fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>), CommandError> {
+fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>)> {
     let mut document = read_document(file)?;
     let wanted = if document.value().get("pipelines").is_some() {
         for warning in disruptor_server::translate_badbatch(&mut document)? {
@@ -131,7 +131,7 @@ fn present(client: &Client, name: &str) -> Result<Option<Value>, disruptor_clien
 }
 
 impl Diff {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result {
         let (_, wanted) = read(&self.file)?;
         let (mut rows, mut has_unknowns) = (vec![], false);
         for (definition, _) in &wanted {
@@ -166,7 +166,7 @@ impl Diff {
 }
 
 impl Apply {
-    pub(super) fn run(self, client: &Client, format: Format) -> Result<(), CommandError> {
+    pub(super) fn run(self, client: &Client, format: Format) -> Result {
         let (document, wanted) = read(&self.file)?;
         let mut rows = vec![];
         for (definition, pointer) in &wanted {

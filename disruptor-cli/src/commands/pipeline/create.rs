@@ -8,7 +8,7 @@ use disruptor_client::{Definition, PipelineDetails};
 use disruptor_engine::config::Document;
 
 use crate::client::Client;
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Result};
 
 /// Create a pipeline; a name is enough for a durable stream
 #[derive(Debug, Args)]
@@ -52,7 +52,7 @@ struct Settings {
 }
 
 impl Create {
-    pub(super) fn send(self, client: &Client) -> Result<PipelineDetails, CommandError> {
+    pub(super) fn send(self, client: &Client) -> Result<PipelineDetails> {
         if let Some(file) = &self.file {
             let document = read_document(file)?;
             let created = client.create(&document.get()?);
@@ -84,7 +84,7 @@ impl Create {
 }
 
 /// Reads a definition from a file, or from the standard input for `-`.
-pub(super) fn read_document(file: &Path) -> Result<Document, CommandError> {
+pub(super) fn read_document(file: &Path) -> Result<Document> {
     if file.as_os_str() != "-" {
         return Ok(Document::open(file)?);
     }

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::{confirm, count, show};
 
 const FIELDS: &[&str] = &["name", "state", "events", "stages", "problem"];
@@ -115,7 +115,7 @@ pub(crate) enum GraphFormat {
 }
 
 impl Pipeline {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         let client = client::connect(shared)?;
         match self {
             Self::Create(create) => show(shared.output, &json!(create.send(&client)?.status), FIELDS),
@@ -192,7 +192,7 @@ impl Pipeline {
 }
 
 /// Deletes a pipeline, after asking for confirmation.
-fn delete(client: &Client, name: &str, yes: bool) -> Result<(), CommandError> {
+fn delete(client: &Client, name: &str, yes: bool) -> Result {
     let pipeline = client.pipeline(name);
     let events = match pipeline.get() {
         Ok(found) => count(found.next.abs_diff(found.first), "event"),

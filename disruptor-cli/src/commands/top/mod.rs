@@ -16,7 +16,7 @@ use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
 use crate::contexts::Target;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 use crate::output::show;
 use view::View;
 
@@ -51,10 +51,10 @@ pub(crate) struct Top {
     limits: Limits,
 }
 
-type Sample = Result<Metrics, CommandError>;
+type Sample = Result<Metrics>;
 
 impl Top {
-    pub(crate) fn run(self, shared: &Shared) -> Result<(), CommandError> {
+    pub(crate) fn run(self, shared: &Shared) -> Result {
         if !(0.1..=3600.0).contains(&self.interval) {
             return Err(CommandError::usage("`--interval` must be from 0.1 to 3600 seconds"));
         }
@@ -93,11 +93,7 @@ impl Top {
 }
 
 /// Shows the metrics until the user quits.
-fn watch(
-    mut terminal: DefaultTerminal,
-    samples: &Receiver<Sample>,
-    mut view: View,
-) -> Result<(), CommandError> {
+fn watch(mut terminal: DefaultTerminal, samples: &Receiver<Sample>, mut view: View) -> Result {
     loop {
         while let Ok(sample) = samples.try_recv() {
             view.update(sample);

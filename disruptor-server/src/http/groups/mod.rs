@@ -18,7 +18,7 @@ use super::blocking::{NOTES_TIMEOUT, blocking};
 use super::extract::{Path, Payload};
 use super::lookup::{MAX_LISTED_NAMES, check_stage, find, find_as_leader};
 use super::object::parse;
-use super::problem::{ApiError, json};
+use super::problem::{ApiError, Result, json};
 use crate::app::App;
 use crate::cluster::export_groups;
 use crate::pipeline::groups::{status, statuses};
@@ -57,7 +57,7 @@ impl From<GroupError> for ApiError {
 }
 
 /// Returns the group with this name. If there is none, the error lists the groups that exist.
-pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group, ApiError> {
+pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group> {
     stream.group(name).map_err(|error| match error {
         GroupError::Unknown { .. } => {
             let names = stream.groups().into_iter().map(|group| group.name).take(MAX_LISTED_NAMES);
@@ -68,7 +68,7 @@ pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group, ApiError>
 }
 
 /// Returns a pipeline whose groups this server may change. Fails on a standby.
-pub(super) fn find_with_writable_groups(app: &App, name: &str) -> Result<Arc<Hosted>, ApiError> {
+pub(super) fn find_with_writable_groups(app: &App, name: &str) -> Result<Arc<Hosted>> {
     let hosted = find_as_leader(app, name)?;
     // If the pipeline holds a service's outputs, its groups run only on the service's leader. On any other
     // server, `runs_stages` is false.
@@ -80,8 +80,8 @@ pub(super) fn find_with_writable_groups(app: &App, name: &str) -> Result<Arc<Hos
 pub(super) async fn change_and_replicate<T: Send + 'static>(
     app: &Shared,
     hosted: Arc<Hosted>,
-    change: impl FnOnce(&Hosted) -> Result<T, ApiError> + Send + 'static,
-) -> Result<T, ApiError> {
+    change: impl FnOnce(&Hosted) -> Result<T> + Send + 'static,
+) -> Result<T> {
     // Limit the threads that wait for this pipeline's groups, so that other pipelines still get threads.
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
     let service_log = find_service_log(app, &hosted)?;
@@ -103,7 +103,7 @@ pub(super) async fn change_and_replicate<T: Send + 'static>(
 
 /// Returns the log of the service whose outputs are in `hosted`. Returns `None` for any other pipeline, and
 /// on a server without a cluster.
-fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>, ApiError> {
+fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>> {
     let definition = hosted.pipeline.spec();
     let Some(service) = &definition.service else { return Ok(None) };
     // A service has two pipelines. Its log has the service's own name, so the other one holds its outputs.
@@ -113,13 +113,13 @@ fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>, A
 
 /// Replicates the consumer groups of a service's `outputs`. Saves the groups' state in the service's `log` as
 /// a *note* (a small named value), and waits until that note is replicated.
-fn replicate_groups(log: &Stream, outputs: &Hosted) -> Result<(), ApiError> {
+fn replicate_groups(log: &Stream, outputs: &Hosted) -> Result {
     export_groups(log, &outputs.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
     if log.wait_for_notes(NOTES_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed.into()) }
 }
 
 /// Converts the start that a request names into a start in the stream.
-fn start_in_stream(stream: &Stream, start: GroupStart) -> Result<Start, ApiError> {
+fn start_in_stream(stream: &Stream, start: GroupStart) -> Result<Start> {
     Ok(match start {
         GroupStart::New => Start::Live,
         GroupStart::At(sequence) => Start::At(sequence),
@@ -168,7 +168,7 @@ pub(super) async fn put_group(
     Path(names): Path<Names>,
     access: Access,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find_with_writable_groups(&app, &names.pipeline)?;
     let settings: GroupSettings = parse(&body, r#"JSON such as {"ack_wait": "30 s", "attempts": 5}"#)?;
     if let Some(stage) = &settings.after {
@@ -209,8 +209,8 @@ fn create_or_update(
     name: &str,
     options: &GroupOptions,
     start: GroupStart,
-    admin_check: Result<(), ApiError>,
-) -> Result<Response, ApiError> {
+    admin_check: Result,
+) -> Result<Response> {
     let (status_code, start) = match stream.group(name) {
         // An existing group keeps its progress and ignores the start, so any value will do.
         Ok(_) => (StatusCode::OK, Start::First),
@@ -243,10 +243,7 @@ fn create_or_update(
     tag = "groups",
     responses((status = 200, description = "The groups", body = GroupList)),
 )]
-pub(super) async fn list_groups(
-    State(app): State<Shared>,
-    Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+pub(super) async fn list_groups(State(app): State<Shared>, Path(pipeline): Path<String>) -> Result<Response> {
     let groups = statuses(find(&app, &pipeline)?.pipeline.stream());
     Ok(json(StatusCode::OK, &build!(GroupList { groups })))
 }
@@ -258,10 +255,7 @@ pub(super) async fn list_groups(
     tag = "groups",
     responses((status = 200, description = "The group", body = GroupStatus)),
 )]
-pub(super) async fn get_group(
-    State(app): State<Shared>,
-    Path(names): Path<Names>,
-) -> Result<Response, ApiError> {
+pub(super) async fn get_group(State(app): State<Shared>, Path(names): Path<Names>) -> Result<Response> {
     let group = find_group(find(&app, &names.pipeline)?.pipeline.stream(), &names.group)?;
     Ok(json(StatusCode::OK, &status(group.info())))
 }
@@ -275,10 +269,7 @@ pub(super) async fn get_group(
     tag = "groups",
     responses((status = 204, description = "The group was deleted")),
 )]
-pub(super) async fn delete_group(
-    State(app): State<Shared>,
-    Path(names): Path<Names>,
-) -> Result<StatusCode, ApiError> {
+pub(super) async fn delete_group(State(app): State<Shared>, Path(names): Path<Names>) -> Result<StatusCode> {
     let hosted = find_with_writable_groups(&app, &names.pipeline)?;
     change_and_replicate(&app, hosted, move |hosted| {
         Ok(hosted.pipeline.stream().remove_group(&names.group)?)
@@ -301,7 +292,7 @@ pub(super) async fn rewind_group(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find_with_writable_groups(&app, &names.pipeline)?;
     let Rewind { start, .. } = parse(&body, r#"JSON such as {"start": "first"}"#)?;
     // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't

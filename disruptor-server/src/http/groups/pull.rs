@@ -24,7 +24,7 @@ use crate::http::body::{refuse_for_memory, with_reservation};
 use crate::http::connection::Connection;
 use crate::http::extract::{Count, Path, Payload, Query};
 use crate::http::object::expect_empty;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::lines::{Frame, Writer};
 use crate::pipelines::Hosted;
 use crate::services::is_log;
@@ -69,7 +69,7 @@ pub(in crate::http) struct PullQuery {
 }
 
 impl PullQuery {
-    fn max_events(&self) -> Result<usize, ApiError> {
+    fn max_events(&self) -> Result<usize> {
         let max = self.max.map_or(DEFAULT_EVENTS, |max| max.0.min(MAX_EVENTS));
         if max == 0 {
             return Err(ApiError::invalid_parameter("`max` is 0").help("ask for at least one event"));
@@ -78,7 +78,7 @@ impl PullQuery {
     }
 
     /// Returns how long the request waits for its first event.
-    fn wait(&self) -> Result<Duration, ApiError> {
+    fn wait(&self) -> Result<Duration> {
         match parse_duration(self.wait.as_deref().unwrap_or("0")) {
             Some(wait) if wait <= MAX_WAIT => Ok(wait),
             _ => Err(ApiError::invalid_parameter("`wait` isn't a time between 0 and 300 seconds")
@@ -235,13 +235,7 @@ fn view_of(app: &App, hosted: &Hosted, group: &Group, account: &Account) -> View
 
 /// Leases up to `max` of the group's events to a worker, and writes them to `page`. `view` has the filters
 /// and maps that come before the group.
-fn pull(
-    hosted: &Hosted,
-    group: Group,
-    max: usize,
-    mut view: View,
-    page: &mut Page,
-) -> Result<Leased, ApiError> {
+fn pull(hosted: &Hosted, group: Group, max: usize, mut view: View, page: &mut Page) -> Result<Leased> {
     let is_service_log = is_log(hosted.pipeline.spec());
     let info = group.info();
     let lineage = hosted.pipeline.lineage_of_group(&info.name, info.options.after.as_deref());
@@ -287,7 +281,7 @@ async fn lease(
     max: usize,
     view: View,
     mut page: Page,
-) -> Result<(Leased, Page), ApiError> {
+) -> Result<(Leased, Page)> {
     let cluster = app.cluster.clone();
     let run = move |hosted: &Hosted| {
         let leased = pull(hosted, group, max, view, &mut page)?;
@@ -310,7 +304,7 @@ async fn pull_once(
     group: &Group,
     memory: Reservation,
     max: usize,
-) -> Result<(Option<u64>, Page), ApiError> {
+) -> Result<(Option<u64>, Page)> {
     let account = memory.account().clone();
     let page = Page::new(memory, &hosted);
     // A group is ready if a pull might return an event or an error. If it isn't, return at once, which avoids
@@ -362,7 +356,7 @@ pub(in crate::http) async fn pull_events(
     Extension(caller): Extension<Caller>,
     Extension(connection): Extension<Connection>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     expect_empty(&body, "no body, and pass `max` and `wait` in the query, as in `pull?max=20&wait=2`")?;
     drop(body);
     let max = query.max_events()?;

@@ -10,7 +10,7 @@ use super::{Names, change_and_replicate, find_group, find_with_writable_groups};
 use crate::http::Shared;
 use crate::http::extract::{Path, Payload};
 use crate::http::object::parse;
-use crate::http::problem::{ApiError, json};
+use crate::http::problem::{Result, json};
 
 const EXAMPLE: &str = r#"JSON such as {"sequences": [41, 42], "lease": 17}"#;
 
@@ -25,7 +25,7 @@ async fn report(
     names: Names,
     sequences: Vec<Sequence>,
     apply: Box<ApplyReport>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find_with_writable_groups(app, &names.pipeline)?;
     let count = sequences.len();
     let group = find_group(hosted.pipeline.stream(), &names.group)?;
@@ -47,7 +47,7 @@ pub(in crate::http) async fn ack_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let Ack { sequences, lease, .. } = parse(&body, EXAMPLE)?;
     report(&app, names, sequences, Box::new(move |group, sequences| group.ack(sequences, Some(lease)))).await
 }
@@ -64,7 +64,7 @@ pub(in crate::http) async fn extend_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let Extension { sequences, lease, ack_wait, .. } = parse(&body, EXAMPLE)?;
     let ack_wait = ack_wait.map(|span| span.0);
     let extend = move |group: &Group, sequences: &[Sequence]| group.extend(sequences, Some(lease), ack_wait);
@@ -85,7 +85,7 @@ pub(in crate::http) async fn nack_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let Nack { sequences, lease, delay, reason, .. } = parse(&body, EXAMPLE)?;
     let reason = reason.unwrap_or("a worker returned it".to_owned());
     let nack = move |group: &Group, sequences: &[Sequence]| match delay {
@@ -107,7 +107,7 @@ pub(in crate::http) async fn reject_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let Rejection { sequences, lease, reason, .. } = parse(&body, EXAMPLE)?;
     let reason = reason.unwrap_or("a worker rejected it".to_owned());
     let reject = move |group: &Group, sequences: &[Sequence]| group.reject(sequences, Some(lease), &reason);

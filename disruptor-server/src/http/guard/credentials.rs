@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 
 use crate::app::Policy;
 use crate::auth::{Token, digest};
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::tickets::{Rejection, names_user};
 
 /// The scheme of an `Authorization` header that carries a ticket.
@@ -82,11 +82,7 @@ pub(super) struct Tickets<'a> {
 
 /// Returns what the holder of a credential may do. `credential` is the value of the `Authorization` header,
 /// with a token or a ticket, and `tickets` says which tickets the route accepts. Every failure is a 401.
-pub(super) fn identify(
-    policy: &Policy,
-    credential: &str,
-    tickets: Tickets<'_>,
-) -> Result<Arc<Token>, ApiError> {
+pub(super) fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) -> Result<Arc<Token>> {
     let (scheme, secret) = credential.split_once(' ').unwrap_or_default();
     let secret = secret.trim();
     if scheme.eq_ignore_ascii_case("bearer") {
@@ -105,7 +101,7 @@ pub(super) fn identify(
 }
 
 /// Returns what the holder of a bearer token may do.
-fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result<Arc<Token>, ApiError> {
+fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result<Arc<Token>> {
     if let Some(grant) = policy.grant(&digest(token.as_bytes())) {
         return Ok(Arc::clone(grant));
     }
@@ -118,7 +114,7 @@ fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result
 }
 
 /// Returns what the holder of `ticket` may do. `tickets` says which tickets this route accepts.
-fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Result<Arc<Token>, ApiError> {
+fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Result<Arc<Token>> {
     if names_user(ticket) {
         return identify_user(policy, ticket, tickets.user_service);
     }
@@ -135,7 +131,7 @@ fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Resul
 
 /// Returns what the holder of a ticket that names a user may do. The ticket must be signed for `service`,
 /// which is `None` if the route accepts no such ticket.
-fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result<Arc<Token>, ApiError> {
+fn identify_user(policy: &Policy, ticket: &str, service: Option<&str>) -> Result<Arc<Token>> {
     let Some(service) = service else {
         return Err(unauthorized("a user's ticket allows only calling and querying its service", SEND_TOKEN));
     };
@@ -155,7 +151,7 @@ fn verify(
     issuers: &[Arc<Token>],
     purpose: &str,
     help: &str,
-) -> Result<Arc<Token>, ApiError> {
+) -> Result<Arc<Token>> {
     policy.ticket_keys.verify(ticket, issuers, purpose, SystemTime::now()).map_err(|rejection| {
         let detail = match rejection {
             Rejection::Expired => "the ticket has expired",

@@ -10,7 +10,7 @@ use axum::http::header::{AsHeaderName, HOST, ORIGIN};
 use axum::http::{HeaderMap, StatusCode};
 
 use crate::app::App;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::settings::Settings;
 
 /// Returns a header as a string. Bytes that aren't UTF-8 become U+FFFD, so such a header matches no name, but
@@ -55,7 +55,7 @@ fn is_own_site(settings: &Settings, site: &str, headers: &HeaderMap) -> bool {
 
 /// Rejects cross-site requests, which a foreign page could make through the browser of a user who can reach
 /// the server.
-pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
+pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result {
     if let Some(origin) = header_text(headers, ORIGIN)
         && !is_allowed(settings, &origin, headers)
     {
@@ -73,7 +73,7 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result<(
 }
 
 /// A proxy exposes a loopback address to all its clients. Setting `server.origins` allows that.
-fn check_not_proxied(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
+fn check_not_proxied(settings: &Settings, headers: &HeaderMap) -> Result {
     let is_proxied = ["forwarded", "x-forwarded-for", "via"].iter().any(|name| headers.contains_key(*name));
     if !is_proxied || !settings.origins.is_empty() {
         return Ok(());
@@ -86,7 +86,7 @@ fn check_not_proxied(settings: &Settings, headers: &HeaderMap) -> Result<(), Api
 }
 
 /// Accepts a request only if its `Host` is safe from DNS rebinding, or belongs to one of `server.origins`.
-fn check_host(settings: &Settings, headers: &HeaderMap) -> Result<(), ApiError> {
+fn check_host(settings: &Settings, headers: &HeaderMap) -> Result {
     let host = header_text(headers, HOST).unwrap_or_default();
     let is_listed = || settings.origins.iter().any(|origin| site_of(origin) == Some(&host));
     if is_safe_from_rebinding(&host) || is_listed() {

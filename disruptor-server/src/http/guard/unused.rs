@@ -16,7 +16,7 @@ use crate::http::DESCRIPTION;
 use crate::http::headers::{
     CLOUD_EVENT_PREFIX, DRY_RUN, IDEMPOTENCY_KEY, IDEMPOTENCY_PART, LAST_EVENT_ID, is_structured,
 };
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::http::target::is_events_route;
 
 /// Parameters with which a client means to prevent a change, in lower case and without `_` or `-`.
@@ -82,7 +82,7 @@ fn quote(name: &str) -> String {
 /// Returns warnings about the parts of a request that will have no effect, or none if the route is unknown.
 /// Fails for a part that is unsafe to ignore, such as an unsupported `Transfer-Encoding`, or `dry_run` on a
 /// route that would make its change anyway.
-pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>, ApiError> {
+pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>> {
     let method = request.method();
     let path = request.uri().path();
     let headers = request.headers();
@@ -124,7 +124,7 @@ fn check_parameters(
     query: &str,
     publishes: bool,
     warnings: &mut Warnings,
-) -> Result<(), ApiError> {
+) -> Result {
     for (name, value) in split_query(query) {
         let name = percent_decode_str(name).decode_utf8_lossy();
         if !operation.takes_parameter(&name) {
@@ -152,7 +152,7 @@ fn has_parameter(query: &str, wanted: &str) -> bool {
 
 /// Checks a parameter that the route doesn't have. Fails if the client meant it to prevent a change, as with
 /// `dry_run`, and the method may change something. The change would otherwise be made anyway.
-fn check_safe_to_ignore(method: &Method, name: &str) -> Result<(), ApiError> {
+fn check_safe_to_ignore(method: &Method, name: &str) -> Result {
     if !method.is_safe() && is_safeguard(name) {
         let detail = format!("this route has no parameter {}, so nothing was changed", quote(name));
         let help = "correct the parameter's name, or remove the parameter";
@@ -163,7 +163,7 @@ fn check_safe_to_ignore(method: &Method, name: &str) -> Result<(), ApiError> {
 
 /// Rejects a parameter whose decoded value isn't UTF-8. The query's parser would replace the invalid bytes,
 /// which would make different keys equal.
-fn check_utf8(name: &str, value: &str) -> Result<(), ApiError> {
+fn check_utf8(name: &str, value: &str) -> Result {
     if percent_decode_str(value).decode_utf8().is_err() {
         let detail = format!("the parameter {} isn't UTF-8", quote(name));
         let help = "percent-encode the UTF-8 bytes of the value";
@@ -212,7 +212,7 @@ fn has_body(headers: &HeaderMap) -> bool {
 
 /// Rejects a `Transfer-Encoding` that compresses. Hyper removes only the coding `chunked`, and would pass on
 /// a body that is still compressed.
-fn check_transfer_coding(headers: &HeaderMap) -> Result<(), ApiError> {
+fn check_transfer_coding(headers: &HeaderMap) -> Result {
     let values = headers.get_all(TRANSFER_ENCODING).iter().filter_map(|value| value.to_str().ok());
     let is_supported =
         |coding: &str| ["", "chunked", "identity"].iter().any(|name| coding.eq_ignore_ascii_case(name));

@@ -11,7 +11,7 @@ use super::publish_to;
 use super::query::{ConditionHeaders, PublishHeaders, PublishQuery};
 use crate::http::access::Caller;
 use crate::http::extract::{Path, Query};
-use crate::http::problem::ApiError;
+use crate::http::problem::Result;
 use crate::http::{IGNORE_LOGGED, Shared};
 
 /// Publish several events
@@ -35,6 +35,6 @@ pub(in crate::http) async fn publish_batch(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     publish_to(&app, &pipeline, caller, query, &headers, body, IGNORE_LOGGED).await
 }

@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use super::media::Media;
 use super::query::{MAX_FIELD_CHARS, PublishQuery};
 use crate::http::headers::{CLOUD_EVENT_PREFIX, is_structured};
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 
 /// The memory that [`CloudFields`] need, besides the strings that they copy from the event.
 pub(super) const FIELDS_BYTES: usize = 192;
@@ -107,7 +107,7 @@ impl<'a> Identity<'a> {
 
     /// Returns the fields that the event gets from its attributes. The id is a hash, by which a repeated
     /// event is recognised. A key or kind in `query` takes the place of the event's own.
-    fn to_fields(&self, data: &[u8], query: &PublishQuery) -> Result<CloudFields, ApiError> {
+    fn to_fields(&self, data: &[u8], query: &PublishQuery) -> Result<CloudFields> {
         let own_key = self.partitionkey.as_deref().or(self.subject.as_deref());
         let own_kind: &str = &self.kind;
         let final_key = query.key.as_deref().or(own_key);
@@ -142,7 +142,7 @@ impl<'a> Identity<'a> {
 }
 
 /// Fails if the text is too long for the field `name`, which is `key` or `kind`.
-fn check_length(name: &str, text: &str) -> Result<(), ApiError> {
+fn check_length(name: &str, text: &str) -> Result {
     if text.chars().count() > MAX_FIELD_CHARS {
         let detail = format!("the {name} of a CloudEvent has more than {MAX_FIELD_CHARS} characters");
         return Err(ApiError::invalid_parameter(detail)
@@ -183,7 +183,7 @@ fn unescape(text: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the attributes in the `ce-` headers and in Content-Type.
-fn parse_attributes(headers: &HeaderMap) -> Result<Attributes, ApiError> {
+fn parse_attributes(headers: &HeaderMap) -> Result<Attributes> {
     let mut attributes = Attributes::default();
     let media = headers.get(CONTENT_TYPE);
     for (header, value) in headers {
@@ -218,7 +218,7 @@ impl Mode {
     /// Returns how a request carries CloudEvents: with their attributes in the body (structured), or in `ce-`
     /// headers (binary). Returns `None` if it carries none. Fails if a `ce-` header is invalid, or a required
     /// one is missing.
-    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
+    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>> {
         if is_structured(headers) {
             return Ok(Some(Self::Structured));
         }
@@ -239,16 +239,12 @@ impl Mode {
     }
 
     /// Returns the fields of each event. In structured mode, a value that isn't a CloudEvent gets no fields.
-    pub(super) fn fields(
-        &self,
-        events: &Events,
-        query: &PublishQuery,
-    ) -> Result<Vec<Option<CloudFields>>, ApiError> {
+    pub(super) fn fields(&self, events: &Events, query: &PublishQuery) -> Result<Vec<Option<CloudFields>>> {
         events.iter().map(|event| self.fields_of(event, query)).collect()
     }
 
     /// Returns the fields of one event, or `None` if it isn't a CloudEvent.
-    fn fields_of(&self, event: &[u8], query: &PublishQuery) -> Result<Option<CloudFields>, ApiError> {
+    fn fields_of(&self, event: &[u8], query: &PublishQuery) -> Result<Option<CloudFields>> {
         let identified = match self {
             Self::Structured => Identity::of_json(event),
             // In binary mode, the whole event is the data.
@@ -261,7 +257,7 @@ impl Mode {
 
 /// Returns the data of a CloudEvent in binary mode. The body is always one event, even if it is a JSON array
 /// or empty.
-pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError> {
+pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events> {
     // Only JSON is parsed. Any other body, or a blank one, is stored as it is.
     if media != Media::Json || body.trim_ascii().is_empty() {
         return Ok(Events::one(body));
@@ -274,7 +270,7 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events, ApiError>
 }
 
 /// Splits JSON text into events, and fails unless there is exactly one.
-fn only_event(text: Bytes) -> Result<Events, ApiError> {
+fn only_event(text: Bytes) -> Result<Events> {
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
     // Reject a body that isn't JSON, instead of taking it as one event of text.
     let is_untyped = false;

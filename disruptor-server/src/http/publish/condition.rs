@@ -9,7 +9,7 @@ use disruptor_engine::{Condition, Sequence};
 
 use super::query::PublishQuery;
 use crate::http::last_event::LastEvent;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::pipelines::Hosted;
 
 /// What a request expects the last event to be.
@@ -33,7 +33,7 @@ fn parse_event(text: &str) -> Option<LastEvent> {
 
 impl Expectation {
     /// Reads the request's condition from `expect` or from `If-Match`. Returns `None` if it has no condition.
-    pub(super) fn parse(query: &PublishQuery, headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
+    pub(super) fn parse(query: &PublishQuery, headers: &HeaderMap) -> Result<Option<Self>> {
         let Some(expect) = &query.expect else { return Ok(Self::from_if_match(headers)) };
         if headers.contains_key(IF_MATCH) {
             return Err(ApiError::invalid_parameter("the request has both `expect` and If-Match")
@@ -84,7 +84,7 @@ impl Expectation {
     /// Returns the condition that the stream checks when it appends. `key` is the new events' key, which a
     /// condition on the whole pipeline ignores. Fails with 412 if the request names only events that this
     /// pipeline doesn't have.
-    pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>, ApiError> {
+    pub(super) fn to_condition<'a>(&self, key: &'a str, hosted: &Hosted) -> Result<Condition<'a>> {
         // A request may name an event as `SEQUENCE@TIME`, but the stream compares only sequences. So check
         // the times here. This check still holds at the append, because a committed event never changes while
         // its pipeline is open.
@@ -98,7 +98,7 @@ impl Expectation {
 
     /// Returns the sequences of the events that the condition names. Leaves out each event that this pipeline
     /// provably doesn't have, and fails with 412 if it leaves out all of them.
-    fn check_named_events(&self, key: Option<&str>, hosted: &Hosted) -> Result<Vec<Sequence>, ApiError> {
+    fn check_named_events(&self, key: Option<&str>, hosted: &Hosted) -> Result<Vec<Sequence>> {
         let Some(first_named) = self.events().first() else { return Ok(Vec::new()) };
         if let Some(bare) = self.events().iter().find(|event| event.is_ambiguous_in(hosted)) {
             let detail = format!("the pipeline was restored, so the sequence {bare} may name a lost event");

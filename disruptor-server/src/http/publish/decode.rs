@@ -8,7 +8,7 @@ use axum::body::Bytes;
 use disruptor_decode::{Error, ErrorKind, Events, Format, Options};
 
 use crate::http::body::{BodyMemory, COPIES};
-use crate::http::problem::ApiError;
+use crate::http::problem::Result;
 
 /// Decoding may use this much memory before reserving it. Decoding doesn't yield, so at most one request per
 /// thread has unreserved memory.
@@ -89,11 +89,7 @@ fn decode_csv(body: &Bytes, mut options: Options, max_bytes: usize) -> Result<Ev
 
 /// Splits a body into events. `memory` must already cover the body, and grows by what the events need in
 /// addition. Fails if the body is invalid, or the request can't get that much memory.
-pub(super) async fn decode(
-    body: Bytes,
-    layout: &Layout,
-    memory: &mut BodyMemory<'_>,
-) -> Result<Events, ApiError> {
+pub(super) async fn decode(body: Bytes, layout: &Layout, memory: &mut BodyMemory<'_>) -> Result<Events> {
     let body_memory = memory.bytes();
     // The decoder may use up to `limit` bytes besides the body. The first attempt runs without reserving
     // them.

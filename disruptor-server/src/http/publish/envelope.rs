@@ -21,7 +21,7 @@ use crate::content;
 use crate::http::body::BodyMemory;
 use crate::http::headers::IDEMPOTENCY_PART;
 use crate::http::idempotency::idempotency_key;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::inlet::messages;
 use crate::pipelines::{Claim, Hosted};
 
@@ -82,7 +82,7 @@ impl RequestKey {
     ///
     /// Several requests can share a key, as its parts. Each sends the key as `KEY-NUMBER`, and says in
     /// `Idempotency-Part` whether more parts follow.
-    fn parse(headers: &HeaderMap) -> Result<Option<Self>, ApiError> {
+    fn parse(headers: &HeaderMap) -> Result<Option<Self>> {
         let key = idempotency_key(headers)?;
         let Some(part_header) = headers.get(IDEMPOTENCY_PART) else {
             return Ok(key.map(|key| Self { key: key.to_owned(), part: None, followed_by: Next::End }));
@@ -117,7 +117,7 @@ impl RequestKey {
     /// Returns the idempotency key in the form that the stream takes, for the last `count` events of the
     /// request. `earlier_events` is the number of events before them. Fails if the request has too many
     /// events.
-    fn stream_key(&self, earlier_events: u64, count: usize) -> Result<IdempotencyKey<'_>, ApiError> {
+    fn stream_key(&self, earlier_events: u64, count: usize) -> Result<IdempotencyKey<'_>> {
         if earlier_events + count as u64 > MAX_EVENTS_WITH_KEY {
             let detail =
                 format!("a request with an Idempotency-Key can have at most {MAX_EVENTS_WITH_KEY} events");
@@ -144,7 +144,7 @@ fn key_for_chunk(key: IdempotencyKey<'_>, earlier_events: u64, next: FollowedBy)
 }
 
 impl Envelope {
-    pub(super) fn new(query: PublishQuery, headers: &HeaderMap) -> Result<Self, ApiError> {
+    pub(super) fn new(query: PublishQuery, headers: &HeaderMap) -> Result<Self> {
         let PublishQuery { key, kind, correlation, causation, .. } = &query;
         for (name, text) in
             [("key", key), ("kind", kind), ("correlation", correlation), ("causation", causation)]
@@ -174,17 +174,12 @@ impl Envelope {
     }
 
     /// Treats the request as CloudEvents, if its headers declare that.
-    pub(super) fn with_cloud_events(self, headers: &HeaderMap) -> Result<Self, ApiError> {
+    pub(super) fn with_cloud_events(self, headers: &HeaderMap) -> Result<Self> {
         Ok(Self { cloud_mode: Mode::of(headers)?, ..self })
     }
 
     /// Remembers the content type that is later stored with each event, if the request has one to store.
-    pub(super) fn keep_content_type(
-        &mut self,
-        headers: &HeaderMap,
-        media: Media,
-        body: &[u8],
-    ) -> Result<(), ApiError> {
+    pub(super) fn keep_content_type(&mut self, headers: &HeaderMap, media: Media, body: &[u8]) -> Result {
         let Some(kept) = self.content_type_to_keep(headers, media, body) else { return Ok(()) };
         // A tab is the only control character that a header can have, and means the same as a space.
         let kept = kept.replace('\t', " ");
@@ -232,11 +227,7 @@ impl Envelope {
 
     /// Derives the id, key and kind of each CloudEvent from its attributes. It first waits until `memory` has
     /// grown by the size of these fields. Does nothing if the request isn't declared as CloudEvents.
-    pub(super) async fn read_cloud_fields(
-        &mut self,
-        events: &Events,
-        memory: &mut BodyMemory<'_>,
-    ) -> Result<(), ApiError> {
+    pub(super) async fn read_cloud_fields(&mut self, events: &Events, memory: &mut BodyMemory<'_>) -> Result {
         if let Some(mode) = &self.cloud_mode {
             memory.reserve_total(memory.bytes() + events.len() * FIELDS_BYTES).await?;
             self.cloud_fields = mode.fields(events, &self.query)?;
@@ -318,7 +309,7 @@ impl Envelope {
 
     /// Fails if the request's idempotency key, if it has one, was already used for different events. `events`
     /// must be all that the request has for this pipeline. Nothing is published.
-    pub(super) fn check_key_reuse(&self, hosted: &Hosted, events: &Events) -> Result<(), ApiError> {
+    pub(super) fn check_key_reuse(&self, hosted: &Hosted, events: &Events) -> Result {
         let earlier_events = 0;
         self.check_key_reuse_after(hosted, earlier_events, events)
     }
@@ -330,7 +321,7 @@ impl Envelope {
         hosted: &Hosted,
         earlier_events: u64,
         events: &Events,
-    ) -> Result<(), ApiError> {
+    ) -> Result {
         let Some(key) = &self.request_key else { return Ok(()) };
         let messages =
             events.parts(usize::MAX).flat_map(|part| self.messages_with_fields(part, earlier_events));
@@ -349,7 +340,7 @@ impl Envelope {
         max_events: usize,
         place: Place<'_>,
         sent: &mut Vec<Sent>,
-    ) -> Result<(), ApiError> {
+    ) -> Result {
         // `stream_key` assumes that `events` end the request. `publish_chunks` corrects that for each chunk.
         let key = match &self.request_key {
             Some(key) => Some(key.stream_key(place.earlier_events, events.len())?),
@@ -378,7 +369,7 @@ impl Envelope {
         max_events: usize,
         place: Place<'_>,
         sent: &mut Vec<Sent>,
-    ) -> Result<(), ApiError> {
+    ) -> Result {
         let has_fields = self.has_fields();
         // `start` and `end` are positions among all events of the request.
         let mut start = place.earlier_events;
@@ -410,7 +401,7 @@ impl Envelope {
         expectation: &Expectation,
         idempotency_key: Option<IdempotencyKey<'_>>,
         events: &Events,
-    ) -> Result<Receipt, ApiError> {
+    ) -> Result<Receipt> {
         let stream = hosted.pipeline.stream();
         // The events are queued in one step, so they must all fit into the queue.
         if events.len() > stream.ring_size() {

@@ -36,7 +36,7 @@ use super::encoding::BodyDecompressor;
 use super::extract::{Path, Query};
 use super::headers::{DRY_RUN, prefers_ndjson};
 use super::ownership::find_writable;
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use super::{IGNORE_LOGGED, OnLogged, Shared};
 use crate::pipelines::Hosted;
 use decode::{Layout, decode};
@@ -78,7 +78,7 @@ pub(super) async fn publish(
     Extension(caller): Extension<Caller>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     publish_to(&app, &pipeline, caller, query, &headers, body, IGNORE_LOGGED).await
 }
 
@@ -94,7 +94,7 @@ pub(super) async fn publish_to(
     headers: &HeaderMap,
     body: Body,
     on_logged: OnLogged<'_>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let mut hosted = find_writable(app, pipeline)?;
     let media = Media::of(headers);
     let csv = query.csv_options().map_err(ApiError::invalid_parameter)?;
@@ -150,7 +150,7 @@ async fn publish_while_reading(
     envelope: Envelope,
     headers: &HeaderMap,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     // A compressed body has its checksum at the end, so damaged lines could be published before the checksum
     // arrives. `verify_compression` checks it in advance, but only for a body that is known to be small.
     let body = verify_compression(app, pipeline, caller, headers, body).await?;
@@ -168,7 +168,7 @@ async fn split_body(
     csv: Option<Options>,
     envelope: &mut Envelope,
     memory: &mut BodyMemory<'_>,
-) -> Result<Events, ApiError> {
+) -> Result<Events> {
     let layout = match csv {
         // Each row becomes an event. The events get no content type, because it describes the whole table.
         Some(options) => Layout::Csv(options),

@@ -8,7 +8,7 @@ use disruptor_api::{Code, Published, build};
 use disruptor_engine::{CommitError, Receipt};
 
 use crate::http::last_event::LastEvent;
-use crate::http::problem::{ApiError, json};
+use crate::http::problem::{ApiError, Result, json};
 use crate::pipelines::Hosted;
 
 /// How long a request waits for its events to be replicated.
@@ -57,11 +57,7 @@ impl Progress {
 
 /// Waits until the events of `receipt` are committed, and returns the last one's sequence. A failure says how
 /// many of them are stored. `is_idempotent` says whether a retry of the request would be deduplicated.
-pub(super) async fn wait_for_commit(
-    hosted: &Hosted,
-    receipt: &Receipt,
-    is_idempotent: bool,
-) -> Result<i64, ApiError> {
+pub(super) async fn wait_for_commit(hosted: &Hosted, receipt: &Receipt, is_idempotent: bool) -> Result<i64> {
     let is_replicated = hosted.pipeline.spec().is_replicated();
     let result = if is_replicated {
         // Replication can stall indefinitely.

@@ -30,7 +30,7 @@ use crate::http::extract::Query;
 use crate::http::forward::Leader;
 use crate::http::headers::DRY_RUN;
 use crate::http::ownership::find_writable;
-use crate::http::problem::{ApiError, json};
+use crate::http::problem::{ApiError, Result, json};
 use crate::http::{IGNORE_LOGGED, Shared};
 use crate::pipelines::{Claim, Hosted};
 
@@ -67,7 +67,7 @@ pub(in crate::http) async fn publish_to_several(
     Query(NoParameters {}): Query<NoParameters>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let envelope = Envelope::new(PublishQuery::default(), &headers)?;
     // The body's memory isn't charged to any of the pipelines that it names.
     let no_pipeline = "";
@@ -103,7 +103,7 @@ async fn decode_all(
     body: &Bytes,
     json_by_pipeline: BTreeMap<String, &RawValue>,
     memory: &mut BodyMemory<'_>,
-) -> Result<(Vec<Local>, Vec<Remote>), ApiError> {
+) -> Result<(Vec<Local>, Vec<Remote>)> {
     let mut here = Vec::new();
     let mut elsewhere = Vec::new();
     for (pipeline, raw_events) in json_by_pipeline {
@@ -123,7 +123,7 @@ async fn decode_all(
 }
 
 /// Publishes to the pipelines of this server, one after another, if all of them accept the idempotency key.
-async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored, ApiError> {
+async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored> {
     // A claim locks the idempotency key in one pipeline. All claims end within this function, because holding
     // one while the request waits for another server could cause a deadlock.
     let claims = claim_and_check_key(envelope, here).await?;
@@ -138,10 +138,7 @@ async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored, ApiEr
 
 /// Returns a claim for each pipeline, which keeps other requests from using the idempotency key there. Fails
 /// if a pipeline has used the key for other events.
-async fn claim_and_check_key<'a>(
-    envelope: &Envelope,
-    here: &'a [Local],
-) -> Result<Vec<Option<Claim<'a>>>, ApiError> {
+async fn claim_and_check_key<'a>(envelope: &Envelope, here: &'a [Local]) -> Result<Vec<Option<Claim<'a>>>> {
     let mut claims = Vec::new();
     // All requests take their claims in name order, which avoids deadlocks between them.
     for Local { hosted, events, .. } in here {
@@ -183,7 +180,7 @@ struct Remote {
 impl Remote {
     /// Asks the leader whether it would accept the idempotency key for these events. The request is a dry
     /// run, so the leader stores nothing.
-    async fn check_key(&self, app: &Shared, caller: Caller, headers: &HeaderMap) -> Result<(), ApiError> {
+    async fn check_key(&self, app: &Shared, caller: Caller, headers: &HeaderMap) -> Result {
         let mut request = request(&self.pipeline, headers, self.text.clone());
         request.headers_mut().insert(DRY_RUN, HeaderValue::from_static("true"));
         let response = self.leader.clone().forward(app, caller, request).await?;
@@ -195,12 +192,7 @@ impl Remote {
     }
 
     /// Sends the events to the leader. Returns the pipeline's name, and what the leader has published.
-    async fn publish(
-        self,
-        app: &Shared,
-        caller: Caller,
-        headers: &HeaderMap,
-    ) -> Result<(String, Published), ApiError> {
+    async fn publish(self, app: &Shared, caller: Caller, headers: &HeaderMap) -> Result<(String, Published)> {
         let Self { pipeline, leader, text } = self;
         let response = leader.forward(app, caller, request(&pipeline, headers, text)).await?;
         let published = read_response(&pipeline, response).await?;
@@ -209,7 +201,7 @@ impl Remote {
 }
 
 /// Returns the JSON that a body has for each pipeline.
-fn parse(body: &[u8]) -> Result<BTreeMap<String, &RawValue>, ApiError> {
+fn parse(body: &[u8]) -> Result<BTreeMap<String, &RawValue>> {
     let mut json_text = serde_json::Deserializer::from_slice(body);
     let invalid = |error: serde_json::Error| {
         ApiError::bad_request(format!("this isn't an object with pipelines: {error}"))
@@ -222,7 +214,7 @@ fn parse(body: &[u8]) -> Result<BTreeMap<String, &RawValue>, ApiError> {
 }
 
 /// Returns the part of `body` that holds the events of a pipeline, which must be an array.
-fn array_text(body: &Bytes, pipeline: &str, events: &RawValue) -> Result<Bytes, ApiError> {
+fn array_text(body: &Bytes, pipeline: &str, events: &RawValue) -> Result<Bytes> {
     if !events.get().starts_with('[') {
         let detail = format!("the events of `{pipeline}` aren't an array");
         return Err(ApiError::bad_request(detail).help("put them in brackets"));
@@ -275,7 +267,7 @@ fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> 
 
 /// Returns what a leader has published, or its error with the pipeline's name added. A response that can't be
 /// read becomes a 502.
-async fn read_response(pipeline: &str, response: Response) -> Result<Published, ApiError> {
+async fn read_response(pipeline: &str, response: Response) -> Result<Published> {
     let (head, body) = response.into_parts();
     let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
     let unreadable = || {

@@ -14,7 +14,7 @@ use super::envelope::{Envelope, Place};
 use super::progress::{Progress, Sent, wait_for_commit};
 use crate::http::OnLogged;
 use crate::http::lookup::check_stage;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::pipeline::Turn;
 use crate::pipelines::{Claim, Hosted};
 
@@ -32,7 +32,7 @@ pub(super) async fn store(
     events: &Events,
     claim: Option<Claim<'_>>,
     on_logged: OnLogged<'_>,
-) -> Result<Published, ApiError> {
+) -> Result<Published> {
     let timeout_seconds = check_wait(hosted, envelope, events)?;
     let (sent, progress) = publish_and_commit(hosted, envelope, events, claim, on_logged).await?;
     let Some(Sent { receipt, .. }) = sent.last() else {
@@ -62,7 +62,7 @@ async fn publish_and_commit(
     events: &Events,
     claim: Option<Claim<'_>>,
     on_logged: OnLogged<'_>,
-) -> Result<(Vec<Sent>, Progress), ApiError> {
+) -> Result<(Vec<Sent>, Progress)> {
     // `turn` is the right to publish. It is exclusive if the pipeline has a single producer.
     let turn = take_turn(hosted)?;
     let mut sent = Vec::new();
@@ -91,7 +91,7 @@ async fn wait_for_outcome(
     stage: &str,
     timeout: Duration,
     is_idempotent: bool,
-) -> Result<Option<Outcome>, ApiError> {
+) -> Result<Option<Outcome>> {
     let outcome = hosted.pipeline.outcome(receipt, stage);
     let Ok(result) = tokio::time::timeout(timeout, outcome).await else { return Ok(None) };
     match result {
@@ -105,7 +105,7 @@ async fn wait_for_outcome(
 }
 
 /// Checks the parameters `until` and `timeout`, and returns the timeout in seconds.
-fn check_wait(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<f64, ApiError> {
+fn check_wait(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<f64> {
     if let Some(stage) = envelope.query.until.as_deref() {
         check_stage(hosted, stage)?;
         if events.len() > 1 {
@@ -123,11 +123,7 @@ fn check_wait(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<f
 }
 
 /// Waits until all chunks are committed, and counts their events. A failure says how many events are stored.
-async fn wait_for_commits(
-    hosted: &Hosted,
-    chunks: &[Sent],
-    is_idempotent: bool,
-) -> Result<Progress, ApiError> {
+async fn wait_for_commits(hosted: &Hosted, chunks: &[Sent], is_idempotent: bool) -> Result<Progress> {
     let mut progress = Progress::default();
     for sent in chunks {
         let result = wait_for_commit(hosted, &sent.receipt, is_idempotent).await;
@@ -153,7 +149,7 @@ fn add_outcome(published: &mut Published, outcome: Outcome) {
 
 /// Acquires the right to publish. If the pipeline has a single producer, another request may already hold
 /// that right.
-pub(super) fn take_turn(hosted: &Hosted) -> Result<Turn, ApiError> {
+pub(super) fn take_turn(hosted: &Hosted) -> Result<Turn> {
     hosted.pipeline.turn().ok_or_else(|| {
         let detail = "another request is publishing, and this pipeline has a single producer";
         ApiError::new(StatusCode::CONFLICT, detail)

@@ -27,7 +27,7 @@ use crate::http::access::Caller;
 use crate::http::body::{BodyMemory, COPIES};
 use crate::http::encoding::BodyDecompressor;
 use crate::http::headers::UNBUFFERED;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::pipelines::Hosted;
 
 /// The maximum number of chunks that may be waiting to become durable. The queue's capacity limits the number
@@ -46,7 +46,7 @@ const LINGER: Duration = Duration::from_millis(250);
 #[derive(Clone, Default)]
 struct State {
     progress: Progress,
-    result: Option<Result<(), ApiError>>,
+    result: Option<Result>,
 }
 
 /// Publishes each line of an NDJSON body as an event.
@@ -62,7 +62,7 @@ pub(super) async fn publish_lines(
     body: Body,
     decompressor: Option<Box<BodyDecompressor>>,
     streams_acks: bool,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     // A pipeline with a single producer lets one request publish at a time. `turn` is that right, and is kept
     // until the events are committed.
     let turn = take_turn(&hosted)?;
@@ -89,7 +89,7 @@ pub(super) async fn publish_lines(
 }
 
 /// Returns a response that streams the request's progress, or the error of a request that has failed early.
-async fn respond_with_acks(mut state: watch::Receiver<State>) -> Result<Response, ApiError> {
+async fn respond_with_acks(mut state: watch::Receiver<State>) -> Result<Response> {
     // Delay the response until the first events are acknowledged or the request ends, so that an early
     // failure gets an error status.
     let _ = state.wait_for(|state| state.progress.events > 0 || state.result.is_some()).await;
@@ -130,7 +130,7 @@ fn ack_line(state: &State) -> String {
 
 /// Returns the progress so far, or the request's failure with the number of events that it has stored. A
 /// request without events counts as failed.
-fn progress_or_failure(State { progress, result }: &State) -> Result<Progress, ApiError> {
+fn progress_or_failure(State { progress, result }: &State) -> Result<Progress> {
     if let Some(Err(failure)) = result {
         return Err(progress.add_count_to(failure.clone()));
     }
@@ -151,7 +151,7 @@ async fn publish_and_commit(
     memory: BodyMemory<'_>,
     stops: watch::Receiver<bool>,
     state: &watch::Sender<State>,
-) -> Result<(), ApiError> {
+) -> Result {
     let (receipt_sender, mut receipts) = mpsc::channel::<Sent>(MAX_WAITING_CHUNKS);
     let intake = Intake {
         hosted,
@@ -188,7 +188,7 @@ async fn count_commits(
     envelope: &Envelope,
     receipts: &mut mpsc::Receiver<Sent>,
     state: &watch::Sender<State>,
-) -> Result<(), ApiError> {
+) -> Result {
     while let Some(sent) = receipts.recv().await {
         let sequence = wait_for_commit(hosted, &sent.receipt, envelope.is_idempotent()).await?;
         state.send_modify(|state| state.progress.add(sequence, &sent));
@@ -221,12 +221,7 @@ struct Intake<'a> {
 
 impl Intake<'_> {
     /// Publishes the whole body.
-    async fn run(
-        mut self,
-        mut body: Body,
-        linger: Duration,
-        stops: watch::Receiver<bool>,
-    ) -> Result<(), ApiError> {
+    async fn run(mut self, mut body: Body, linger: Duration, stops: watch::Receiver<bool>) -> Result {
         // `read` may leave the newest events in `held`. Publish them even if `read` has failed.
         if let Err(failure) = self.read(&mut body, linger, stops).await {
             self.publish_held(FollowedBy::Unknown).await?;
@@ -240,7 +235,7 @@ impl Intake<'_> {
 
     /// Fails if an earlier request with the same idempotency key had more events than this request. Call this
     /// once the body has ended. Nothing is published.
-    fn recheck_last_events(&mut self) -> Result<(), ApiError> {
+    fn recheck_last_events(&mut self) -> Result {
         // The check is needed only if the last events were published before the body's end was known.
         let Some(events) = self.possibly_last_events.take() else { return Ok(()) };
         let earlier_events = self.published_events - events.len() as u64;
@@ -249,12 +244,7 @@ impl Intake<'_> {
 
     /// Decodes the body as it arrives, and publishes its events. The newest events may wait in `held` until
     /// more events follow, or until the client has been silent for `linger`.
-    async fn read(
-        &mut self,
-        body: &mut Body,
-        linger: Duration,
-        mut stops: watch::Receiver<bool>,
-    ) -> Result<(), ApiError> {
+    async fn read(&mut self, body: &mut Body, linger: Duration, mut stops: watch::Receiver<bool>) -> Result {
         let mut decoder = Decoder::new(Options::new(Format::Ndjson));
         loop {
             let arrival = self.wait_for_body(body, linger, &mut stops).await?;
@@ -278,7 +268,7 @@ impl Intake<'_> {
         body: &mut Body,
         linger: Duration,
         stops: &mut watch::Receiver<bool>,
-    ) -> Result<Arrival, ApiError> {
+    ) -> Result<Arrival> {
         let is_holding = self.held.is_some();
         let timeout = async {
             // Skip a sleep of zero, because even that can last until the timer's next tick.
@@ -300,7 +290,7 @@ impl Intake<'_> {
     }
 
     /// Decodes a part of the body, and publishes or holds its complete events. `None` is the end of the body.
-    async fn decode(&mut self, decoder: &mut Decoder, part: Option<Bytes>) -> Result<(), ApiError> {
+    async fn decode(&mut self, decoder: &mut Decoder, part: Option<Bytes>) -> Result {
         // A body is in memory `COPIES` times: as received, and as encoded events. Reserve one copy more,
         // because the decoder's buffer has spare capacity after it grows to hold a long line.
         let length = part.as_ref().map_or(0, Bytes::len);
@@ -316,7 +306,7 @@ impl Intake<'_> {
     }
 
     /// Publishes the request's next events, or keeps them in `held` if the request has an idempotency key.
-    async fn publish_or_hold(&mut self, events: Events) -> Result<(), ApiError> {
+    async fn publish_or_hold(&mut self, events: Events) -> Result {
         if events.is_empty() {
             return Ok(());
         }
@@ -333,7 +323,7 @@ impl Intake<'_> {
     }
 
     /// Reserves the memory that the request needs to publish these events.
-    async fn reserve_for(&mut self, events: &Events) -> Result<(), ApiError> {
+    async fn reserve_for(&mut self, events: &Events) -> Result {
         // The events are already allocated, so count them without waiting.
         self.memory.charge_total(self.memory.bytes().max(events.held_bytes()));
         // The events are published in chunks, and each event of a chunk gets a copy of the request's fields,
@@ -354,12 +344,12 @@ impl Intake<'_> {
     }
 
     /// Grows the request's memory to at least this size.
-    async fn reserve_at_least(&mut self, bytes: usize) -> Result<(), ApiError> {
+    async fn reserve_at_least(&mut self, bytes: usize) -> Result {
         self.memory.reserve_total(bytes.max(self.memory.bytes())).await
     }
 
     /// Publishes the events that are held back, if there are any.
-    async fn publish_held(&mut self, followed_by: FollowedBy) -> Result<(), ApiError> {
+    async fn publish_held(&mut self, followed_by: FollowedBy) -> Result {
         let Some(events) = self.held.take() else { return Ok(()) };
         let max_events = self.max_chunk_events();
         let mut queued = Vec::new();

@@ -31,7 +31,7 @@ use super::forward::Leader;
 use super::headers::{INSTANCE, RESUME_ID, UNBUFFERED, prefers_event_stream, prefers_json};
 use super::last_event::LastEvent;
 use super::lookup::{check_stage, find};
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use crate::lines::{Frame, Writer};
 use crate::pipeline::Reader;
 use crate::pipelines::Hosted;
@@ -149,7 +149,7 @@ pub(super) async fn read(
     uri: Uri,
     headers: HeaderMap,
     handshake: super::upgrade::Handshake,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find(&app, &pipeline)?;
     // A request with this header asks for a WebSocket. Refuse it if its handshake is invalid.
     let accepted = headers.contains_key(SEC_WEBSOCKET_KEY).then(|| handshake.accept(&headers)).transpose()?;
@@ -199,7 +199,7 @@ pub(super) async fn read(
 }
 
 /// Returns a consumer of the events that the query's `after` and `key` select, from the sequence `first` on.
-fn open_consumer(hosted: &Hosted, query: &ReadQuery, first: Sequence) -> Result<Reader, ApiError> {
+fn open_consumer(hosted: &Hosted, query: &ReadQuery, first: Sequence) -> Result<Reader> {
     let mut consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(first))?;
     if let Some(key) = &query.key {
         consumer = consumer.with_key(key);

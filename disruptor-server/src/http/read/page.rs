@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream};
 
 use super::WRITE_BYTES;
 use super::reading::{End, Reading, Step};
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 
 /// The number of events in a page, unless the request has a `limit`.
 pub(super) const DEFAULT_EVENTS: u64 = 1000;
@@ -29,7 +29,7 @@ struct Page {
 
 impl Page {
     /// Returns the next part of the page's text: some events, or the text that closes the page.
-    async fn next(&mut self) -> Result<Bytes, ApiError> {
+    async fn next(&mut self) -> Result<Bytes> {
         loop {
             // A large event comes in several chunks, and the page can't end between them.
             let is_full = self.event_bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event();
@@ -50,7 +50,7 @@ impl Page {
 
     /// Returns the text that closes the page. `end` says why reading has stopped. Fails only if reading has
     /// stopped early, and the page has no event yet or is in the middle of one.
-    fn close_after(&mut self, end: End) -> Result<Bytes, ApiError> {
+    fn close_after(&mut self, end: End) -> Result<Bytes> {
         let ends_with_whole_event = self.event_bytes > 0 && !self.reading.is_within_event();
         match end {
             End::Complete => {
@@ -81,7 +81,7 @@ impl Page {
 }
 
 /// Returns the body of a page, or the error that occurs before its first event.
-pub(super) async fn body(reading: Reading, range: Range<Sequence>) -> Result<Body, ApiError> {
+pub(super) async fn body(reading: Reading, range: Range<Sequence>) -> Result<Body> {
     let mut page = Box::new(Page { reading, range, event_bytes: 0, is_complete: false });
     // Read the first part before the response begins, so that an error can still set the HTTP status.
     let head = [Bytes::from_static(b"{\"events\":["), page.next().await?];

@@ -14,7 +14,7 @@ use crate::http::forward::Leader;
 use crate::http::headers::LAST_EVENT_ID;
 use crate::http::last_event::LastEvent;
 use crate::http::lookup::find;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::pipelines::Hosted;
 
 impl LastEvent {
@@ -30,7 +30,7 @@ impl LastEvent {
         hosted: &Hosted,
         caller: Caller,
         headers: &HeaderMap,
-    ) -> Result<(), ApiError> {
+    ) -> Result {
         let source_service = replicated_service_of(app, name, hosted);
         // A different instance id reveals a recreated pipeline. Skip that check for the outputs of a
         // replicated service, because each replica has the same outputs under a different id.
@@ -53,13 +53,13 @@ impl LastEvent {
 
     /// Fails with 410 if `self.instance`, the id of the pipeline that this event came from, shows that
     /// `hosted` lacks the event. A pipeline that was restored from a backup with the event passes.
-    fn check_instance(self, name: &str, hosted: &Hosted) -> Result<(), ApiError> {
+    fn check_instance(self, name: &str, hosted: &Hosted) -> Result {
         let Some(instance) = self.instance else { return Ok(()) };
         if hosted.lacks_event_of(instance, self.sequence) { Err(replaced(name, self)) } else { Ok(()) }
     }
 
     /// Fails with 410 if the committed event with this sequence has another time.
-    fn check_time(self, name: &str, hosted: &Hosted) -> Result<(), ApiError> {
+    fn check_time(self, name: &str, hosted: &Hosted) -> Result {
         let Some(time) = self.time else { return Ok(()) };
         let has_other_time = hosted.time_of(self.sequence).is_some_and(|own| own != time);
         if has_other_time { Err(replaced(name, self)) } else { Ok(()) }
@@ -74,7 +74,7 @@ impl LastEvent {
         name: &str,
         hosted: &Hosted,
         source_service: Option<&str>,
-    ) -> Result<(), ApiError> {
+    ) -> Result {
         self.check_absent_here(app, hosted, source_service)?;
         // A new leader that this server doesn't know of yet may have the event. This call rules that out,
         // waits for that leader's events, or fails.
@@ -88,12 +88,7 @@ impl LastEvent {
     /// may still produce one.
     ///
     /// `source_service` is the replicated service whose outputs `hosted` holds, if any.
-    fn check_absent_here(
-        self,
-        app: &Shared,
-        hosted: &Hosted,
-        source_service: Option<&str>,
-    ) -> Result<(), ApiError> {
+    fn check_absent_here(self, app: &Shared, hosted: &Hosted, source_service: Option<&str>) -> Result {
         // A service that is behind may still produce the event. Check that first, and the stream second. In
         // the other order, the service could write the event and catch up in between, and neither check would
         // notice the event.
@@ -112,7 +107,7 @@ impl LastEvent {
         name: &str,
         caller: Caller,
         headers: &HeaderMap,
-    ) -> Result<(), ApiError> {
+    ) -> Result {
         // Resume on the leader as the reader would, but ask for no events. Only the status matters.
         let request =
             Request::get(format!("/api/v1/disruptor/{name}/events?limit=0&stale=true")).body(Body::empty());

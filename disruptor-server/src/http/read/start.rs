@@ -15,7 +15,7 @@ use crate::http::access::Caller;
 use crate::http::blocking::blocking;
 use crate::http::headers::LAST_EVENT_ID;
 use crate::http::last_event::LastEvent;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::pipeline::Pipeline;
 use crate::pipelines::Hosted;
 use crate::services::{find_last_calls, is_log};
@@ -41,7 +41,7 @@ impl Beginning {
         query: &ReadQuery,
         caller: Caller,
         headers: &HeaderMap,
-    ) -> Result<Self, ApiError> {
+    ) -> Result<Self> {
         let start = start_from_parameters(hosted, query).await?;
         let resumes_after = parse_last_event(query, headers)?;
         if let Some(last) = resumes_after {
@@ -93,7 +93,7 @@ fn has_exact_from(query: &ReadQuery) -> bool {
 }
 
 /// Returns the event after which the reader resumes. The header takes precedence over the parameter.
-fn parse_last_event(query: &ReadQuery, headers: &HeaderMap) -> Result<Option<LastEvent>, ApiError> {
+fn parse_last_event(query: &ReadQuery, headers: &HeaderMap) -> Result<Option<LastEvent>> {
     let text = match headers.get(LAST_EVENT_ID) {
         // A header that isn't ASCII becomes "", which then fails to parse.
         Some(header) if !header.is_empty() => Some(header.to_str().unwrap_or_default()),
@@ -110,7 +110,7 @@ enum FromNumber {
     Last(u64),
 }
 
-fn parse_from(text: &str) -> Result<FromNumber, ApiError> {
+fn parse_from(text: &str) -> Result<FromNumber> {
     match text.parse::<Sequence>() {
         Ok(number) if number < 0 => Ok(FromNumber::Last(number.unsigned_abs())),
         Ok(sequence) => Ok(FromNumber::At(sequence)),
@@ -120,12 +120,12 @@ fn parse_from(text: &str) -> Result<FromNumber, ApiError> {
     }
 }
 
-fn parse_since(text: &str) -> Result<SystemTime, ApiError> {
+fn parse_since(text: &str) -> Result<SystemTime> {
     parse_time(text).map_err(|reason| ApiError::invalid_parameter(format!("`since` is invalid: {reason}")))
 }
 
 /// Returns the start that `from`, `since` and `key` select.
-async fn start_from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start, ApiError> {
+async fn start_from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start> {
     let since = query.since.as_deref().map(parse_since).transpose()?;
     if query.from.as_deref() == Some("live") {
         return Ok(Start::At(hosted.pipeline.stream().committed()));
@@ -150,7 +150,7 @@ fn search_start(
     from: Option<FromNumber>,
     since: Option<SystemTime>,
     key: Option<&str>,
-) -> Result<Start, ApiError> {
+) -> Result<Start> {
     let stream = pipeline.stream();
     if key.is_some() {
         // Updating the index can take long, so do it now. Otherwise the read itself would do it, while
@@ -186,7 +186,7 @@ fn later_start(from: Option<Sequence>, since: Option<Sequence>, oldest: Sequence
 /// Returns the sequence from which a reader gets the last `count` events, or all events if there are fewer.
 /// With a `key`, only that key's events count. In a service's log, only calls count, because readers don't
 /// receive its internal entries.
-fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Sequence, ApiError> {
+fn find_last(pipeline: &Pipeline, key: Option<&str>, count: u64) -> Result<Sequence> {
     let stream = pipeline.stream();
     let end = stream.committed();
     Ok(match key {

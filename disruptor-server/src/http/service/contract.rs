@@ -7,7 +7,7 @@ use axum::response::Response;
 use crate::http::Shared;
 use crate::http::extract::Path;
 use crate::http::lookup::{find, service_of};
-use crate::http::problem::{ApiError, json};
+use crate::http::problem::{Result, json};
 
 /// Get a service's contract
 ///
@@ -22,7 +22,7 @@ use crate::http::problem::{ApiError, json};
 pub(in crate::http) async fn service_contract(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let service = service_of(&*find(&app, &pipeline)?)?;
     let version = service.backend.status().build_version;
     Ok(json(StatusCode::OK, &service.backend.client_schemas().openapi(&service.name, version)))

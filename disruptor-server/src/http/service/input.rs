@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, StatusCode};
 use disruptor_api::Code;
 
 use crate::http::headers::media_type;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 
 pub(super) const DEFAULT_TIMEOUT_SECONDS: f64 = 20.0;
 const MAX_TIMEOUT_SECONDS: f64 = 300.0;
@@ -15,7 +15,7 @@ const MAX_TIMEOUT_SECONDS: f64 = 300.0;
 pub(super) const SIZE_HELP: &str =
     "send less data, or raise `max_event` in the definition of the service's pipeline";
 
-pub(super) fn check_timeout(seconds: f64) -> Result<Duration, ApiError> {
+pub(super) fn check_timeout(seconds: f64) -> Result<Duration> {
     if !(0.0..=MAX_TIMEOUT_SECONDS).contains(&seconds) {
         let detail = format!("`timeout` must be from 0 to {MAX_TIMEOUT_SECONDS} seconds");
         return Err(ApiError::invalid_parameter(detail));
@@ -25,7 +25,7 @@ pub(super) fn check_timeout(seconds: f64) -> Result<Duration, ApiError> {
 
 /// Rejects a body above `max_bytes`. Call this before parsing, because parsed values need memory that the
 /// budget doesn't cover.
-pub(super) fn check_size(body: &[u8], max_bytes: usize) -> Result<(), ApiError> {
+pub(super) fn check_size(body: &[u8], max_bytes: usize) -> Result {
     if body.len() > max_bytes {
         return Err(too_large(body.len(), max_bytes));
     }
@@ -53,7 +53,7 @@ fn is_text(headers: &HeaderMap) -> bool {
 }
 
 /// Converts a text body to UTF-8 without a byte order mark. Binary bodies are returned unchanged.
-pub(super) fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes, ApiError> {
+pub(super) fn decode(body: Bytes, headers: &HeaderMap) -> Result<Bytes> {
     if !is_text(headers) {
         return Ok(body);
     }

@@ -26,7 +26,7 @@ use super::body::{COPIES, FREE_BYTES, read_all, with_reservation};
 use super::extract::{Path, Query};
 use super::idempotency::idempotency_key;
 use super::lookup::{find, service_of};
-use super::problem::ApiError;
+use super::problem::{ApiError, Result};
 use super::target::{Route, Target};
 use super::{IGNORE_LOGGED, OnLogged, Shared};
 use crate::app::App;
@@ -120,7 +120,7 @@ pub(super) async fn call(
     access: Access,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     // `Request` takes a query's options for calls too. A call has only the timeout.
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
     let target = Target { service: &pipeline, route: Route::Call };
@@ -149,7 +149,7 @@ pub(super) async fn query(
     access: Access,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let query_name = None;
     let target = Target { service: &pipeline, route: Route::Query(query_name) };
     respond(&app, Request { target, options, caller, access, headers: &headers }, body, IGNORE_LOGGED).await
@@ -177,7 +177,7 @@ pub(super) async fn named_query(
     access: Access,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let target = Target { service: &pipeline, route: Route::Query(Some(&name)) };
     respond(&app, Request { target, options, caller, access, headers: &headers }, body, IGNORE_LOGGED).await
 }
@@ -200,7 +200,7 @@ pub(super) async fn respond(
     request: Request<'_>,
     body: Body,
     on_logged: OnLogged<'_>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let Request { target: Target { service: name, route }, options, caller, access, headers } = request;
     let hosted = find(app, name)?;
     let service = service_of(&hosted)?;
@@ -292,7 +292,7 @@ async fn limits_of_query(
     options: QueryOptions,
     arrived: Instant,
     timeout: Duration,
-) -> Result<(QueryLimits, Option<Turn>), ApiError> {
+) -> Result<(QueryLimits, Option<Turn>)> {
     let limits = QueryLimits { after: options.after.unwrap_or(-1), timeout, arrived };
     if !options.linearizable.unwrap_or(!options.stale && options.after.is_none()) {
         return Ok((limits, None));

@@ -17,7 +17,7 @@ use crate::http::blocking::blocking;
 use crate::http::extract::{Path, Payload};
 use crate::http::lookup::{find, service_of};
 use crate::http::object::parse;
-use crate::http::problem::{ApiError, json};
+use crate::http::problem::{ApiError, Result, json};
 use crate::http::target::Route;
 use crate::services::{Action, ServiceHost};
 use crate::util::log;
@@ -34,7 +34,7 @@ const AT_SEQUENCE: &str = r#"{"sequence": NUMBER}"#;
 pub(in crate::http) async fn service_status(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     Ok(json(StatusCode::OK, &service_of(&*find(&app, &pipeline)?)?.status()))
 }
 
@@ -53,7 +53,7 @@ pub(in crate::http) async fn skip_input(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let sequence = parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence;
     operate(&app, &pipeline, Action::Skip(sequence)).await
 }
@@ -73,7 +73,7 @@ pub(in crate::http) async fn accept_divergence(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let sequence = parse::<AtSequence>(&body, AT_SEQUENCE)?.sequence;
     operate(&app, &pipeline, Action::AcceptDivergence(sequence)).await
 }
@@ -90,7 +90,7 @@ pub(in crate::http) async fn accept_divergence(
 pub(in crate::http) async fn restart_service(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     operate(&app, &pipeline, Action::Restart).await
 }
 
@@ -106,7 +106,7 @@ pub(in crate::http) async fn restart_service(
 pub(in crate::http) async fn take_snapshot(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     operate(&app, &pipeline, Action::Snapshot).await
 }
 
@@ -124,7 +124,7 @@ pub(in crate::http) async fn upgrade_service(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let version = parse::<Upgrade>(&body, r#"{"version": NUMBER}"#)?.version;
     operate(&app, &pipeline, Action::Upgrade(version)).await
 }
@@ -144,13 +144,13 @@ pub(in crate::http) async fn resume_channel(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Payload(body): Payload,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let target = parse::<ResumeChannel>(&body, r#"{"target": NAME}"#)?.target;
     operate(&app, &pipeline, Action::ResumeChannel(target)).await
 }
 
 /// Runs an operator's action, and responds with the service's status afterwards.
-async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, ApiError> {
+async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response> {
     let service = service_of(&*find(app, pipeline)?)?;
     // An action is displayed in the past tense, as in "took a snapshot", for the log line below.
     let done = action.to_string();
@@ -162,7 +162,7 @@ async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response, 
 }
 
 /// Runs the action on a thread that may block.
-async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Result<(), ApiError> {
+async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Result {
     let host = Arc::clone(service);
     let cluster = app.cluster.clone();
     let run = move || match (action, cluster) {

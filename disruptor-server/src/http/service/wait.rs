@@ -9,7 +9,7 @@ use disruptor_service::CallError;
 use crate::app::App;
 use crate::http::body::{count_refusal, resize_patiently};
 use crate::http::commits::unconfirmed;
-use crate::http::problem::ApiError;
+use crate::http::problem::Result;
 use crate::services::{Answers, Changed, Payer, QueryLimits, Replied, RequestError, Responding, ServiceHost};
 
 /// How long a request waits for a recovery to end. Most recoveries are short.
@@ -30,7 +30,7 @@ pub(super) async fn read_index(
     app: &App,
     service: &ServiceHost,
     limits: QueryLimits,
-) -> Result<(i64, Option<Turn>), ApiError> {
+) -> Result<(i64, Option<Turn>)> {
     let Some(cluster) = &app.cluster else { return Ok((-1, None)) };
     let reading =
         tokio::time::timeout_at((limits.arrived + limits.timeout).into(), cluster.read_index(&service.name));

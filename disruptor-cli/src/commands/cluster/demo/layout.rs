@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::process::Process;
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 
 pub(super) const NODES: [&str; 3] = ["a", "b", "c"];
 
@@ -28,7 +28,7 @@ pub(super) struct Layout<'a> {
 
 impl<'a> Layout<'a> {
     /// Chooses the ports. The servers get `first_port` and the next two, or free ones if it is 0.
-    pub(super) fn new(directory: &'a Path, first_port: u16) -> Result<Self, CommandError> {
+    pub(super) fn new(directory: &'a Path, first_port: u16) -> Result<Self> {
         // All ports stay bound until the last one is chosen, so that none is picked twice.
         let mut taken = Vec::new();
         let mut take = |port: u16| {

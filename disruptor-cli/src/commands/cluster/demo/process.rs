@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::failure::{Code, CommandError};
+use crate::failure::{Code, CommandError, Result};
 
 /// The delay before a process that has exited is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ impl Process {
         Ok(Self { name: name.to_owned(), url, command, log, child: None, ended: None })
     }
 
-    pub(super) fn start(&mut self, group: &Group) -> Result<(), CommandError> {
+    pub(super) fn start(&mut self, group: &Group) -> Result {
         let child = self.command.process_group(group.0.id() as i32).spawn().map_err(|error| {
             let text = format!("cannot start {}: {error}", self.command.get_program().display());
             let failure = CommandError::new(Code::Failed, text);
@@ -79,7 +79,7 @@ impl Process {
         self.child.as_mut().is_some_and(|child| !matches!(child.try_wait(), Ok(None)))
     }
 
-    pub(super) fn restart_if_due(&mut self, group: &Group) -> Result<(), CommandError> {
+    pub(super) fn restart_if_due(&mut self, group: &Group) -> Result {
         if self.ended.is_some_and(|time| time.elapsed() >= RESTART_DELAY) {
             self.start(group)?;
             anstream::eprintln!("`{}` has restarted as process {}", self.name, self.id());

@@ -22,7 +22,7 @@ use super::silence::Silence;
 use super::socket::{End, Socket};
 use super::{Peer, SERVICE_TIMEOUT, leadership};
 use crate::http::body::{FREE_BYTES, refuse_for_memory};
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::http::service::input::{no_input, too_large};
 use crate::http::service::wait::wait_for_change;
 use crate::services::{Calls, Changed, Encoding, MAX_REPLIES_BYTES};
@@ -50,7 +50,7 @@ pub(super) struct Exchange {
     socket: Socket,
     inbox: Inbox,
     /// The calls in flight. If the token may only query, this is the error with which each call is refused.
-    calls: Result<Box<dyn Calls>, ApiError>,
+    calls: Result<Box<dyn Calls>>,
     /// How far a call's number may be ahead of the client's last acknowledgement.
     credit: usize,
     /// The number of calls that are staged or admitted, and whose outcome isn't in a message yet.
@@ -88,7 +88,7 @@ impl Exchange {
         peer: &Arc<Peer>,
         socket: Socket,
         inbox: Inbox,
-        calls: Result<Box<dyn Calls>, ApiError>,
+        calls: Result<Box<dyn Calls>>,
         credit: usize,
         silence: Silence,
     ) -> Self {
@@ -335,7 +335,7 @@ impl Exchange {
 
     /// Handles the inbox's next frame. Requests are only kept, to be passed to the service together.
     #[inline]
-    fn handle_frame(&mut self) -> Result<(), ApiError> {
+    fn handle_frame(&mut self) -> Result {
         match self.inbox.take_frame(self.credit)? {
             frame @ (Frame::Call { number, input } | Frame::BinaryCall { number, input }) => {
                 let is_binary = matches!(frame, Frame::BinaryCall { .. });
@@ -660,11 +660,11 @@ pub(super) fn session_closed_frame(ending: Ending) -> Frame<'static> {
 #[inline]
 fn check_and_stage(
     peer: &Peer,
-    calls: &mut Result<Box<dyn Calls>, ApiError>,
+    calls: &mut Result<Box<dyn Calls>>,
     number: u64,
     encoding: Encoding,
     input: &[u8],
-) -> Result<(), ApiError> {
+) -> Result {
     let calls = calls.as_mut().map_err(|forbidden| forbidden.clone())?;
     // An empty binary input is valid, because postcard writes nothing for a type without fields.
     let lacks_input = input.is_empty() && encoding != Encoding::Binary;

@@ -18,7 +18,7 @@ use super::Peer;
 use super::socket::{End, Socket};
 use crate::clients::Client;
 use crate::http::guard;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 
 pub(super) struct Inbox {
     client: Arc<Client>,
@@ -65,7 +65,7 @@ impl Inbox {
 
     /// Takes the connection's first message, and returns the hello with which it must begin. A request for a
     /// session that directly follows the hello becomes part of the result.
-    pub(super) fn take_hello(&mut self, message: Bytes) -> Result<Hello, ApiError> {
+    pub(super) fn take_hello(&mut self, message: Bytes) -> Result<Hello> {
         self.accept(message)?;
         let mut frames = Frames::new(&self.message);
         let hello_offset = 0;
@@ -96,7 +96,7 @@ impl Inbox {
 
     /// Makes `message` the current one, after checking that it consists of frames. Its calls and queries then
     /// wait for the rate limit.
-    fn accept(&mut self, message: Bytes) -> Result<(), ApiError> {
+    fn accept(&mut self, message: Bytes) -> Result {
         self.messages += 1;
         let mut requests: u32 = 0;
         for frame in Frames::new(&message) {
@@ -179,7 +179,7 @@ impl Inbox {
     /// Takes the next frame. Call this only after `poll_frame` is ready. Fails if the frame violates the
     /// protocol, for example if a call's number is `credit` or more ahead of the client's last `Ack`.
     #[inline]
-    pub(super) fn take_frame(&mut self, credit: usize) -> Result<Frame<'_>, ApiError> {
+    pub(super) fn take_frame(&mut self, credit: usize) -> Result<Frame<'_>> {
         let mut frames = Frames::at(&self.message, self.offset);
         let frame_offset = self.offset;
         let frame = frames.next().and_then(Result::ok).expect("`accept` has checked the frames");

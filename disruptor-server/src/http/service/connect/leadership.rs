@@ -11,7 +11,7 @@ use disruptor_cluster::replication::Role;
 
 use super::Peer;
 use crate::cluster::Cluster;
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::services::ServiceHost;
 use crate::util::lock;
 
@@ -20,7 +20,7 @@ use crate::util::lock;
 ///
 /// `silence` is a time limit that the calling connection derives from its heartbeat timeouts. Call this
 /// regularly, because it also starts the background checks that ask the majority.
-pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result<(), ApiError> {
+pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result {
     let Some(cluster) = &peer.app.cluster else { return Ok(()) };
     // All connections to the service share the checks.
     let mut check = lock(&peer.service.leader_check);

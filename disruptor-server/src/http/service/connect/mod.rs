@@ -47,7 +47,7 @@ use crate::http::body::{BodyMemory, COPIES, refuse_for_memory};
 use crate::http::connection::Connection;
 use crate::http::extract::Path;
 use crate::http::lookup::{find, service_of};
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::http::target::Route;
 use crate::http::{Shared, upgrade};
 use crate::services::{Calls, RequestError, ServiceHost, SessionState};
@@ -65,7 +65,7 @@ const READER_CREDIT: usize = 64;
 
 /// A client's connection to the service. A client that may only query has none: it keeps its socket, and each
 /// of its calls gets this error.
-type CallsOrForbidden = Result<Box<dyn Calls>, ApiError>;
+type CallsOrForbidden = Result<Box<dyn Calls>>;
 
 /// What stays the same while a client is connected. This peer is the client, and not a server of the cluster.
 struct Peer {
@@ -153,7 +153,7 @@ pub(in crate::http) async fn connect(
     access: Access,
     headers: HeaderMap,
     handshake: upgrade::Handshake,
-) -> Result<Response, ApiError> {
+) -> Result<Response> {
     let hosted = find(&app, &pipeline)?;
     let service = service_of(&hosted)?;
     let (response, on_upgrade) = handshake.accept(&headers)?;
@@ -196,7 +196,7 @@ fn max_request_bytes(app: &Shared, pipeline: &str, caller: Caller) -> usize {
 
 /// Waits for the client's hello, sends the welcome, and exchanges frames until the connection ends. Returns
 /// the socket, and why the connection has ended. `may_call` is an error if the client may only query.
-async fn serve(peer: &Arc<Peer>, mut socket: Socket, may_call: Result<(), ApiError>) -> (Socket, End) {
+async fn serve(peer: &Arc<Peer>, mut socket: Socket, may_call: Result) -> (Socket, End) {
     let mut inbox = Inbox::new(peer);
     let mut stops = peer.app.stops();
     let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|is_stopping| *is_stopping).await) });
@@ -231,7 +231,7 @@ async fn accept_hello(
     peer: &Peer,
     socket: &mut Socket,
     inbox: &mut Inbox,
-    may_call: Result<(), ApiError>,
+    may_call: Result,
 ) -> Result<CallsOrForbidden, End> {
     let first_message = poll_fn(|context| socket.poll_message(peer, context));
     let waited = tokio::time::timeout(peer.app.settings().limits.read_timeout.0, first_message).await;
@@ -289,7 +289,7 @@ fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &
 }
 
 /// Opens the client's connection to the service, and waits briefly if the service is recovering.
-async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>, ApiError> {
+async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         // Listen before the attempt, so that no change is missed.

@@ -20,7 +20,7 @@ use futures_util::{FutureExt, StreamExt};
 
 use super::Peer;
 use crate::http::body::{COPIES, refuse_for_memory};
-use crate::http::problem::ApiError;
+use crate::http::problem::{ApiError, Result};
 use crate::http::service::failure::to_http_error;
 use crate::http::service::input::{check_size, check_timeout};
 use crate::http::service::wait::{read_index, run_queries};
@@ -30,7 +30,7 @@ use crate::services::{Answers, QueryLimits, Replied, RequestError};
 /// The memory of a running query, without its body.
 const QUERY_BYTES: usize = 2 << 10;
 
-type Outcome = Result<Replied, ApiError>;
+type Outcome = Result<Replied>;
 
 /// One for each query of a round.
 type Outcomes = Box<dyn Iterator<Item = Outcome> + Send>;
@@ -103,14 +103,7 @@ impl Queries {
         }
     }
 
-    fn try_add(
-        &mut self,
-        number: u64,
-        name: &str,
-        body: &[u8],
-        after: i64,
-        timeout_millis: u32,
-    ) -> Result<(), ApiError> {
+    fn try_add(&mut self, number: u64, name: &str, body: &[u8], after: i64, timeout_millis: u32) -> Result {
         let timeout = check_timeout(f64::from(timeout_millis) / 1e3)?;
         check_size(body, self.peer.max_body_bytes)?;
         if self
