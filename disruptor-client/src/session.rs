@@ -89,8 +89,9 @@ impl Session {
     /// Waits for the next private message, and acknowledges it.
     ///
     /// # Errors
-    /// After the last message, returns why the session is over, which is usually [`Error::SessionClosed`](crate::Error::SessionClosed). A
-    /// message of another type is an [`Error::Answer`](crate::Error::Answer), and the next one follows.
+    /// After the last message, returns why the session is over, which is usually
+    /// [`Error::SessionClosed`](crate::Error::SessionClosed). A message of another type is an
+    /// [`Error::Answer`](crate::Error::Answer), and the next one follows.
     pub fn receive<M: DeserializeOwned>(&self) -> Result<PrivateMessage<M>> {
         block_on(|context| self.poll_receive(context))
     }

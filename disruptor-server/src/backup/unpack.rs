@@ -17,7 +17,7 @@ use disruptor_engine::{Error, Sequence, system};
 
 use crate::inputs;
 use crate::pipeline::{self, STAGES_NOTE, STOPPED, STREAM};
-use crate::pipelines::{RESTORED_NOTE, Refusal, UNPACKING_DIRECTORY, restored_note};
+use crate::pipelines::{RESTORED_NOTE, Refusal, Result, UNPACKING_DIRECTORY, restored_note};
 use crate::util::run_blocking;
 
 /// How a pipeline is restored.
@@ -66,7 +66,7 @@ fn stream_failed(error: Error) -> Refusal {
 
 /// Appends a record's events to `stream`, whose events begin at `first`. Skips the events before `first`, and
 /// fails if the record repeats an event. The caller has checked that the record leaves no gap.
-fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> Result<(), Refusal> {
+fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> Result {
     let events = record.events().map_err(invalid)?;
     // `record.sequence` is the sequence of the record's first event.
     let events_to_skip = stream.next_sequence() - record.sequence;
@@ -81,7 +81,7 @@ fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> R
 }
 
 /// Stores the saved state of the consumer that the record names.
-fn add_state(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
+fn add_state(stream: &mut Restore, record: Record<'_>) -> Result {
     let consumer = record.name.to_owned();
     let state = SavedState { consumer, next: record.sequence, bytes: record.data.into() };
     stream.add(&Part::State(state)).map_err(stream_failed)
@@ -89,7 +89,7 @@ fn add_state(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
 
 /// Stores the progress of the consumer that the record names: its position, and its `outcomes`, which say
 /// which events it has rejected or dead-lettered.
-fn add_position(stream: &mut Restore, record: Record<'_>) -> Result<(), Refusal> {
+fn add_position(stream: &mut Restore, record: Record<'_>) -> Result {
     let consumer = record.name.to_owned();
     // `outcomes` covers the events in `from..position`. A backup has all outcomes, so `from` is 0.
     let progress = Progress { consumer, from: 0, position: record.sequence, outcomes: record.data.into() };
@@ -138,7 +138,7 @@ impl Unpacker {
     }
 
     /// Adds the next record. The first record must be the bounds, and the second the definition.
-    pub(crate) fn add(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
+    pub(crate) fn add(&mut self, bytes: &[u8]) -> Result {
         let record = Record::decode(bytes).map_err(invalid)?;
         let Some(Bounds { first, next, .. }) = self.bounds else {
             self.bounds = Some(record.bounds().map_err(invalid)?);
@@ -152,7 +152,7 @@ impl Unpacker {
 
     /// Stores a record that follows the definition, or fails if it doesn't fit there. `events` has the
     /// sequences of all the backup's events.
-    fn add_content(&mut self, record: Record<'_>, events: Range<Sequence>) -> Result<(), Refusal> {
+    fn add_content(&mut self, record: Record<'_>, events: Range<Sequence>) -> Result {
         // The first of these records creates the stream.
         let stream = match &mut self.stream {
             Some(stream) => stream,
@@ -192,7 +192,7 @@ impl Unpacker {
 
     /// Takes the pipeline's definition from the second record. Fails if it is invalid, or names another
     /// pipeline.
-    fn set_definition(&mut self, record: Record<'_>) -> Result<(), Refusal> {
+    fn set_definition(&mut self, record: Record<'_>) -> Result {
         if record.kind != Kind::Definition {
             return Err(invalid("the definition is missing"));
         }
@@ -212,7 +212,7 @@ impl Unpacker {
 
     /// Checks that the backup is complete, and writes the remaining files to the temporary directory. Returns
     /// the pipeline's definition as the backup has it.
-    pub(crate) fn finish(&mut self, options: Options) -> Result<Definition, Refusal> {
+    pub(crate) fn finish(&mut self, options: Options) -> Result<Definition> {
         let (Some(bounds), Some(definition)) = (self.bounds.clone(), self.definition.take()) else {
             return Err(invalid("the definition is missing"));
         };

@@ -3,7 +3,7 @@
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::Listing;
 
-use crate::pipelines::Refusal;
+use crate::pipelines::Result;
 
 /// Parses the definition in an entry of the list. Fails if this release can't read it.
 pub(super) fn definition_of(listing: &Listing) -> Result<Definition, Vec<Problem>> {
@@ -12,6 +12,6 @@ pub(super) fn definition_of(listing: &Listing) -> Result<Definition, Vec<Problem
 
 /// Returns the text that the list stores: JSON, with the secrets unmasked. Definitions are compared by this
 /// text.
-pub(super) fn text_for_list(definition: &Definition) -> Result<String, Refusal> {
+pub(super) fn text_for_list(definition: &Definition) -> Result<String> {
     crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
 }

@@ -53,7 +53,7 @@ use disruptor_cluster::replication::{Details, Replication, Role, Status};
 pub(crate) use compare::{Comparison, Verdict};
 pub(crate) use service::export_groups;
 
-use crate::pipelines::{Created, Hosted, Original, Pipelines, Refusal, Replicated};
+use crate::pipelines::{Created, Hosted, Original, Pipelines, Replicated, Result};
 use crate::settings::ClusterSettings;
 use crate::util::lock;
 use balance::Balancing;
@@ -268,7 +268,7 @@ impl Replicated for Cluster {
         listing::definition_of(&listing).ok()
     }
 
-    fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
+    fn create(&self, definition: &Definition) -> Result<Created> {
         self.create(definition)
     }
 
@@ -277,7 +277,7 @@ impl Replicated for Cluster {
         definition: &Definition,
         original: Option<&Original>,
         limit: Duration,
-    ) -> Result<Arc<Hosted>, Refusal> {
+    ) -> Result<Arc<Hosted>> {
         self.change(definition, original, limit)
     }
 
@@ -285,19 +285,19 @@ impl Replicated for Cluster {
         self.replica_record(name).is_some_and(|record| record.is_converting)
     }
 
-    fn check_restore(&self, definition: &Definition) -> Result<(), Refusal> {
+    fn check_restore(&self, definition: &Definition) -> Result {
         self.check_restore(definition)
     }
 
-    fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
+    fn replicate_restored(&self, definition: &Definition) -> Result {
         self.replicate_restored(definition)
     }
 
-    fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
+    fn complete_change(&self, name: &str) -> Result<Arc<Hosted>> {
         self.complete_change(name)
     }
 
-    fn delete(&self, name: &str) -> Result<bool, Refusal> {
+    fn delete(&self, name: &str) -> Result<bool> {
         self.delete(name)
     }
 }

@@ -15,7 +15,7 @@ use disruptor_engine::{Sequence, files};
 
 use super::{Cluster, INTERVAL};
 use crate::pipeline::BoxError;
-use crate::pipelines::Refusal;
+use crate::pipelines::{Refusal, Result};
 use crate::settings::ClusterSettings;
 use crate::util::{lock, log};
 
@@ -109,7 +109,7 @@ impl Cluster {
     }
 
     /// Fails if joining the server at `seed` could connect two clusters, which would then refuse events.
-    pub(crate) fn check_join(&self, seed: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_join(&self, seed: &str) -> Result {
         self.ensure_running()?;
         if !self.raft.is_stranger(seed) {
             return Ok(());
@@ -143,7 +143,7 @@ impl Cluster {
 
     /// Removes a lost server from the voters and from gossip. Returns false if the cluster knows no such
     /// server.
-    pub(crate) fn remove_server(&self, node: &str) -> Result<bool, Refusal> {
+    pub(crate) fn remove_server(&self, node: &str) -> Result<bool> {
         self.ensure_running()?;
         // Gossip keeps a silent server `Suspected` for a while before it declares the server down. During
         // that time, go by the Raft connection.
@@ -161,7 +161,7 @@ impl Cluster {
         Ok(is_known)
     }
 
-    pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Refusal> {
+    pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan> {
         self.ensure_running()?;
         Ok(self.raft.plan_recovery(lost)?)
     }
@@ -170,7 +170,7 @@ impl Cluster {
     ///
     /// Each pipeline without a leader continues from its most complete surviving replica. `lost` names the
     /// lost servers. With `None`, all servers that don't respond count as lost.
-    pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>, Refusal> {
+    pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>> {
         // Decide before the loop which servers are lost. Otherwise a survivor that falls silent between two
         // rounds would count as lost too.
         let lost = self.plan_recovery(lost)?.lost;

@@ -25,7 +25,7 @@ use super::disk::{Record, is_local};
 use super::host::Program;
 use super::listing::definition_of;
 use super::{Cluster, POLL_INTERVAL, Replica};
-use crate::pipelines::{Instance, Refusal};
+use crate::pipelines::{Instance, Refusal, Result};
 use crate::util::{lock, log};
 
 /// The timeout for a pipeline's handover when its definition changes. It also limits the wait for the
@@ -87,7 +87,7 @@ impl Cluster {
     ///
     /// The caller holds the change lock. If a replica with this name had another id, the caller has moved it
     /// aside.
-    pub(super) fn run_replica(&self, name: &str, record: Record) -> Result<(), Refusal> {
+    pub(super) fn run_replica(&self, name: &str, record: Record) -> Result {
         let is_redefined =
             self.replica_record(name).is_some_and(|old| old.listing.definition != record.listing.definition);
         // A new definition restarts the replication, and a leader then asks to lead again. Read the role now,
@@ -105,7 +105,7 @@ impl Cluster {
 
     /// Stops a replica whose definition changes to that of `listing`. A leader makes the other servers wait
     /// for its return, unless it can't run the new definition.
-    fn stop_for_change(&self, name: &str, listing: &Listing, is_leader: bool) -> Result<(), Refusal> {
+    fn stop_for_change(&self, name: &str, listing: &Listing, is_leader: bool) -> Result {
         if is_leader && let Some(reason) = self.objection_to(listing) {
             log(format_args!(
                 "pipeline `{name}`: this server hands over, because it can't run the new definition: {reason}"
@@ -128,7 +128,7 @@ impl Cluster {
 
     /// Starts the replication of a replica that has none, and stores the handle in the replica. `was_leader`
     /// is true if this server led until the replication was stopped for a new definition.
-    fn start_replica(&self, name: &str, listing: &Listing, was_leader: bool) -> Result<(), Refusal> {
+    fn start_replica(&self, name: &str, listing: &Listing, was_leader: bool) -> Result {
         // An earlier replication thread may still use the directory.
         self.halt(name)?;
         self.ensure_running()?;
@@ -206,7 +206,7 @@ impl Cluster {
     }
 
     /// Stops replicating a pipeline, with no time for a handover, and waits until nothing uses its directory.
-    pub(super) fn halt(&self, name: &str) -> Result<(), Refusal> {
+    pub(super) fn halt(&self, name: &str) -> Result {
         self.end_replication(name, Duration::ZERO, Replication::stop)
     }
 
@@ -217,7 +217,7 @@ impl Cluster {
         name: &str,
         handover_limit: Duration,
         stop: fn(Replication, Duration) -> bool,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         let mut replicas = lock(&self.replicas);
         let Some(replica) = replicas.get_mut(name) else { return Ok(()) };
         let running = Running::take_from(replica);
@@ -227,7 +227,7 @@ impl Cluster {
 
     /// Stops the replica of the deleted pipeline with this id, and waits until nothing uses its directory.
     /// This needs no change lock, because it leaves any other pipeline with the same name alone.
-    pub(super) fn stop_deleted(&self, name: &str, id: u64) -> Result<(), Refusal> {
+    pub(super) fn stop_deleted(&self, name: &str, id: u64) -> Result {
         let hosted = self.pipelines.get(name);
         if let Some(hosted) = hosted.filter(|hosted| hosted.instance == Some(Instance::Replicated(id))) {
             // Mark the deletion before the stream closes, so that its readers can tell why it has closed.
@@ -244,7 +244,7 @@ impl Cluster {
 
     /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
     /// the change lock.
-    pub(super) fn delete_by_id(&self, name: &str, id: u64) -> Result<(), Refusal> {
+    pub(super) fn delete_by_id(&self, name: &str, id: u64) -> Result {
         self.pipelines.assert_changes_locked();
         self.raft.put_tombstone(name, id)?;
         lock(&self.tombstones).add([(name.to_owned(), id)]);
@@ -259,7 +259,7 @@ impl Cluster {
     }
 
     /// Frees the name for another pipeline, and keeps the files. The caller holds the change lock.
-    pub(super) fn move_aside(&self, name: &str) -> Result<(), Refusal> {
+    pub(super) fn move_aside(&self, name: &str) -> Result {
         self.pipelines.assert_changes_locked();
         self.halt(name)?;
         let directory = self.pipelines.directory().join(name);
@@ -304,12 +304,7 @@ impl Running {
 
     /// Calls `stop`, which has `handover_limit` to hand over the leadership. Then waits until the
     /// replication's thread has exited, and fails if that takes too long.
-    fn end(
-        self,
-        name: &str,
-        handover_limit: Duration,
-        stop: fn(Replication, Duration) -> bool,
-    ) -> Result<(), Refusal> {
+    fn end(self, name: &str, handover_limit: Duration, stop: fn(Replication, Duration) -> bool) -> Result {
         let exit_limit = HANDOVER_TIMEOUT;
         let deadline = Instant::now() + handover_limit + exit_limit;
         if let Some(replication) = self.replication {

@@ -10,7 +10,7 @@ use disruptor_api::Problem;
 use disruptor_cluster::replication::Replication;
 
 use super::{Cluster, State};
-use crate::pipelines::Refusal;
+use crate::pipelines::{Refusal, Result};
 use crate::util::lock;
 
 const LEFT: &str = "this server has left the cluster";
@@ -26,7 +26,7 @@ impl Cluster {
     }
 
     /// Fails once this server has begun to stop or to leave the cluster.
-    pub(crate) fn ensure_running(&self) -> Result<(), Refusal> {
+    pub(crate) fn ensure_running(&self) -> Result {
         let state = lock(&self.state);
         if state.is_stopping {
             return Err(Refusal::Later(why_not_running(&state)));
@@ -49,7 +49,7 @@ impl Cluster {
 
     /// Leaves the cluster: stops this server's replicas, and gives up their votes, so that the other servers
     /// no longer rely on them. Returns the names of the pipelines on which this server may still have a vote.
-    pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>, Refusal> {
+    pub(crate) fn leave(&self, limit: Duration) -> Result<Vec<String>> {
         // The lock is held to the end, so a concurrent call waits for this one's outcome.
         let mut outcome = lock(&self.leave_outcome);
         // If this server has left already, its replicas have stopped, so the first outcome is final.

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::{Consistency, Definition, Problem};
 use disruptor_engine::files;
 
-use super::refusal::{Refusal, has_damage, lacks_room, may_be_temporary, needs_cluster};
+use super::refusal::{Refusal, Result, has_damage, lacks_room, may_be_temporary, needs_cluster};
 use super::replicas::{RECORD, is_replica};
 use super::{Created, Hosted, Instance, Original, Pipelines};
 use crate::pipeline::{
@@ -80,7 +80,7 @@ impl Pipelines {
     }
 
     /// Creates a pipeline, unless there is one with this name.
-    pub(crate) fn create(&self, definition: Definition) -> Result<Created, Refusal> {
+    pub(crate) fn create(&self, definition: Definition) -> Result<Created> {
         let definition = self.assign_owner(definition)?;
         if definition.is_replicated() {
             let Some(cluster) = self.cluster() else { return Err(vec![needs_cluster()].into()) };
@@ -106,7 +106,7 @@ impl Pipelines {
 
     /// Fails if a replicated pipeline has this name or this directory. If a replica were opened as a local
     /// pipeline, it would accept events that the other replicas never receive.
-    fn check_name_is_not_replicated(&self, name: &str, directory: &Path) -> Result<(), Refusal> {
+    fn check_name_is_not_replicated(&self, name: &str, directory: &Path) -> Result {
         if is_replica(directory) || self.cluster().is_some_and(|cluster| cluster.has_replica(name)) {
             let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
             return Err(Refusal::Conflict(problem.help("choose another name")));
@@ -116,7 +116,7 @@ impl Pipelines {
 
     /// Tries again to open a pipeline that exists in `directory`, but has failed to open. Returns `None` if
     /// there is no such pipeline.
-    fn open_after_failure(&self, name: &str, directory: &Path) -> Result<Option<Arc<Hosted>>, Refusal> {
+    fn open_after_failure(&self, name: &str, directory: &Path) -> Result<Option<Arc<Hosted>>> {
         let Some(problems) = self.failure(name) else { return Ok(None) };
         if let Some(loss) = witness::find_loss(directory) {
             return Err(Refusal::Conflict(loss));
@@ -134,7 +134,7 @@ impl Pipelines {
     }
 
     /// Creates a local pipeline that doesn't exist yet.
-    pub(super) fn create_new(&self, definition: Definition) -> Result<Arc<Hosted>, Refusal> {
+    pub(super) fn create_new(&self, definition: Definition) -> Result<Arc<Hosted>> {
         self.capacity.check_room_for_pipeline(&definition).map_err(Refusal::NoRoom)?;
         let kinds = self.kinds();
         // Validation also rejects names that would escape the directory.
@@ -208,7 +208,7 @@ impl Pipelines {
         definition: Definition,
         original: Option<&Original>,
         limit: Duration,
-    ) -> Result<Arc<Hosted>, Refusal> {
+    ) -> Result<Arc<Hosted>> {
         let definition = self.assign_owner(definition)?;
         if definition.is_replicated() {
             let Some(cluster) = self.cluster() else { return Err(vec![needs_cluster()].into()) };
@@ -245,7 +245,7 @@ impl Pipelines {
         old: &Definition,
         new: &Definition,
         limit: Duration,
-    ) -> Result<Arc<Hosted>, Refusal> {
+    ) -> Result<Arc<Hosted>> {
         Pipeline::validate(new, &self.kinds())?;
         self.capacity.check_room_for_change(old, new).map_err(Refusal::NoRoom)?;
         // `reopen_local` checks that pipelines don't publish to each other in a cycle. That check sees only
@@ -262,7 +262,7 @@ impl Pipelines {
 
     /// Closes a local pipeline whose definition is changing. The caller holds the [change
     /// lock](Self::lock_changes).
-    pub(crate) fn close_local(&self, hosted: Arc<Hosted>, limit: Duration) -> Result<(), Refusal> {
+    pub(crate) fn close_local(&self, hosted: Arc<Hosted>, limit: Duration) -> Result {
         self.stop_local(&hosted, limit)?;
         hosted.pipeline.stream().clone().close();
         Ok(())
@@ -271,7 +271,7 @@ impl Pipelines {
     /// Stops a local pipeline's stages and inputs, and takes the pipeline away from clients. Unlike
     /// [`close_local`](Self::close_local), this leaves the stream for the caller to close. If a stage is
     /// still busy after `limit`, this fails, and the pipeline runs on.
-    pub(crate) fn stop_local(&self, hosted: &Hosted, limit: Duration) -> Result<(), Refusal> {
+    pub(crate) fn stop_local(&self, hosted: &Hosted, limit: Duration) -> Result {
         self.assert_changes_locked();
         let busy = hosted.pipeline.stop(limit);
         if !busy.is_empty() {
@@ -337,7 +337,7 @@ impl Pipelines {
     }
 
     /// Deletes a pipeline and its events. Returns false if the pipeline doesn't exist.
-    pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
+    pub(crate) fn delete(&self, name: &str) -> Result<bool> {
         self.report_entry(name, Vec::new());
         let one_at_a_time = self.lock_changes();
         if let Some(cluster) = self.cluster().filter(|cluster| cluster.has_replica(name)) {
@@ -370,7 +370,7 @@ impl Pipelines {
     }
 
     /// Removes the directory of a deleted pipeline that isn't open.
-    pub(crate) fn remove_closed(&self, name: &str) -> Result<(), Refusal> {
+    pub(crate) fn remove_closed(&self, name: &str) -> Result {
         remove_directory(&self.directory.join(name)).map_err(Refusal::Failed)?;
         self.forget(name);
         Ok(())

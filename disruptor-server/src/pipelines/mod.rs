@@ -42,7 +42,7 @@ pub(crate) use directory_lock::DirectoryLock;
 pub(crate) use hosted::{Claim, Deletion, Hosted};
 pub(crate) use instance::{Instance, Original};
 pub(crate) use opening::Opener;
-pub(crate) use refusal::{OUTDATED, Refusal, has_damage};
+pub(crate) use refusal::{OUTDATED, Refusal, Result, has_damage};
 pub(crate) use replicas::{RECORD, Replicated, is_replica, moved_aside_from};
 pub(crate) use reserve::adjust_reserve;
 pub(crate) use restoring::{

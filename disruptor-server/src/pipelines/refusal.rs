@@ -5,6 +5,8 @@ use std::path::Path;
 
 use disruptor_api::{Problem, ProblemCause};
 
+pub(crate) type Result<T = (), E = Refusal> = std::result::Result<T, E>;
+
 pub(crate) const OUTDATED: &str = "the definition has changed since you read it";
 
 /// Why a pipeline isn't created, changed or deleted.

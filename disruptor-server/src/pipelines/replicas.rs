@@ -8,7 +8,7 @@ use std::time::Duration;
 use disruptor_api::{Definition, Problem};
 use disruptor_engine::{Options, Stream};
 
-use super::{Created, Hosted, Instance, Original, Pipelines, Refusal};
+use super::{Created, Hosted, Instance, Original, Pipelines, Result};
 use crate::pipeline::{Pipeline, read_definition};
 
 /// How long stages have to finish their current event when another server takes over.
@@ -36,25 +36,25 @@ pub(crate) trait Replicated: Send + Sync {
     /// Returns the definition of this server's replica, even of one that doesn't run now.
     fn replica_definition(&self, name: &str) -> Option<Definition>;
     /// Creates a replicated pipeline, unless there is one with this name.
-    fn create(&self, definition: &Definition) -> Result<Created, Refusal>;
+    fn create(&self, definition: &Definition) -> Result<Created>;
     /// Like `Pipelines::change`, for a definition that is replicated.
     fn change(
         &self,
         definition: &Definition,
         original: Option<&Original>,
         limit: Duration,
-    ) -> Result<Arc<Hosted>, Refusal>;
+    ) -> Result<Arc<Hosted>>;
     /// Whether this server has a replica that was a local pipeline, and that the cluster doesn't list yet.
     fn is_converting(&self, name: &str) -> bool;
     /// Fails unless the cluster can take a restored pipeline. The caller holds the change lock.
-    fn check_restore(&self, definition: &Definition) -> Result<(), Refusal>;
+    fn check_restore(&self, definition: &Definition) -> Result;
     /// Converts a restored pipeline that is open as a local one. The caller holds the change lock.
-    fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal>;
+    fn replicate_restored(&self, definition: &Definition) -> Result;
     /// Waits until the other servers act on a change, and the pipeline has a leader. The caller must not hold
     /// the change lock.
-    fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal>;
+    fn complete_change(&self, name: &str) -> Result<Arc<Hosted>>;
     /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
-    fn delete(&self, name: &str) -> Result<bool, Refusal>;
+    fn delete(&self, name: &str) -> Result<bool>;
 }
 
 impl Pipelines {

@@ -24,7 +24,7 @@ use disruptor_engine::replica::fence_off;
 use disruptor_engine::{Sequence, files};
 
 use super::replicas::is_replica;
-use super::{Hosted, Instance, Pipelines, Refusal, Replicated};
+use super::{Hosted, Instance, Pipelines, Refusal, Replicated, Result};
 use crate::pipeline::{Pipeline, as_local, file_failed, remove_directory, restore_mark};
 use crate::util::log;
 
@@ -127,7 +127,7 @@ pub(crate) fn is_unfinished_restore(directory: &Path) -> bool {
 }
 
 /// Fails if the data directory has an entry with this name.
-fn check_no_entry(data: &Path, name: &str) -> Result<(), Refusal> {
+fn check_no_entry(data: &Path, name: &str) -> Result {
     let directory = data.join(name);
     // Unlike `exists`, `symlink_metadata` also finds a dangling link.
     if directory.symlink_metadata().is_err() {
@@ -149,7 +149,7 @@ fn not_replicated_yet(name: &str, refusal: Refusal) -> Refusal {
 
 /// Renames a completely restored directory to `name` in the data directory, which makes it a pipeline. Fails
 /// if that name is taken.
-pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Result<(), Refusal> {
+pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Result {
     // The backup must have been unpacked in `UNPACKING_DIRECTORY`, for two reasons. A rename is atomic only
     // within one file system. And after a crash, the next start removes unpacked backups only from there.
     assert!(
@@ -167,7 +167,7 @@ pub(crate) fn move_into_place(restored: &Path, data: &Path, name: &str) -> Resul
 impl Pipelines {
     /// Checks that a pipeline with this definition can be restored. With `stays_local`, even a replicated
     /// one is restored as a local pipeline. The caller holds the change lock.
-    pub(crate) fn check_restore(&self, definition: &Definition, stays_local: bool) -> Result<(), Refusal> {
+    pub(crate) fn check_restore(&self, definition: &Definition, stays_local: bool) -> Result {
         self.assert_changes_locked();
         let definition = &self.with_default_consistency(definition.clone());
         let name = &definition.name;
@@ -198,7 +198,7 @@ impl Pipelines {
     ///
     /// - `Later` if a pipeline with this name is only half restored, or half converted to a replicated one.
     /// - `Conflict` otherwise. The client may then skip this pipeline's restore.
-    fn check_name_is_unused(&self, name: &str) -> Result<(), Refusal> {
+    fn check_name_is_unused(&self, name: &str) -> Result {
         if let Some(host) = self.kinds().services.owner_of(name) {
             let text = format!("this server runs the service `{}`, which is using `{name}`", host.name);
             let help = "stop the server, and restore with `disruptor restore --data DIRECTORY`";
@@ -230,7 +230,7 @@ impl Pipelines {
         definition: &Definition,
         backup_end: Sequence,
         stays_local: bool,
-    ) -> Result<Arc<Hosted>, Refusal> {
+    ) -> Result<Arc<Hosted>> {
         let one_at_a_time = self.lock_changes();
         let definition = &self.with_default_consistency(definition.clone());
         let name = &definition.name;
@@ -253,7 +253,7 @@ impl Pipelines {
 
     /// Converts a restored local pipeline to a replicated one. If the conversion fails and leaves the
     /// pipeline local, this undoes the restore.
-    fn replicate_or_undo(&self, cluster: &dyn Replicated, definition: &Definition) -> Result<(), Refusal> {
+    fn replicate_or_undo(&self, cluster: &dyn Replicated, definition: &Definition) -> Result {
         let name = &definition.name;
         let Err(refusal) = cluster.replicate_restored(definition) else { return Ok(()) };
         if cluster.has_replica(name) {
@@ -302,7 +302,7 @@ impl Pipelines {
     }
 
     /// Moves a restored directory into place, and opens its pipeline. If that fails, the pipeline is removed.
-    fn open_restored(&self, restored: &Path, name: &str) -> Result<Arc<Hosted>, Refusal> {
+    fn open_restored(&self, restored: &Path, name: &str) -> Result<Arc<Hosted>> {
         if let Err(refusal) = move_into_place(restored, &self.directory, name) {
             // `move_into_place` renames `restored`, and then syncs the data directory. If `restored` is gone,
             // the rename has succeeded and only the sync has failed. The pipeline is then already in the data

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::cluster::{Cluster, POLL_INTERVAL, wire};
-use crate::pipelines::Refusal;
+use crate::pipelines::Result;
 use crate::util::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -46,7 +46,7 @@ impl Cluster {
         }
     }
 
-    fn apply_announced(&self, name: &str) -> Result<(), Refusal> {
+    fn apply_announced(&self, name: &str) -> Result {
         if let Some(_one_at_a_time) = self.pipelines.try_lock_changes() {
             return self.reconcile_entry(name).map(drop);
         }
@@ -62,7 +62,7 @@ impl Cluster {
 
     /// Stops the replica of a deleted pipeline at once. Also removes the replica, if the lock for pipeline
     /// changes becomes free within `REMOVAL_TIMEOUT`. Otherwise a later round of reconciliation removes it.
-    fn stop_and_try_to_remove(&self, name: &str, id: u64) -> Result<(), Refusal> {
+    fn stop_and_try_to_remove(&self, name: &str, id: u64) -> Result {
         self.stop_deleted(name, id)?;
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
         while Instant::now() < deadline {

@@ -15,7 +15,7 @@ use disruptor_cluster::Listing;
 use crate::cluster::listing::definition_of;
 use crate::cluster::{Cluster, one_line, wire};
 use crate::pipeline::Pipeline;
-use crate::pipelines::Refusal;
+use crate::pipelines::{Refusal, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -25,7 +25,7 @@ impl Cluster {
     ///
     /// Succeeds if no voter objects, or if a majority accepts it. Silence is no objection, so that edits work
     /// while a server is down.
-    pub(super) fn ensure_majority_can_run(&self, name: &str, text: &str) -> Result<(), Refusal> {
+    pub(super) fn ensure_majority_can_run(&self, name: &str, text: &str) -> Result {
         self.remove_returned_stages(name)?;
         let request = [&[wire::CHECK_DEFINITION], text.as_bytes()].concat();
         let mut responses = self.ask_connected(&request, TIMEOUT);

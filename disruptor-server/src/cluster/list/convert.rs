@@ -24,14 +24,14 @@ use crate::cluster::service::{forget_origin, remove_progress_notes};
 use crate::cluster::{Cluster, Replica, one_line};
 use crate::inputs::copy_positions_to_notes;
 use crate::pipeline::{Pipeline, read_definition, replace_definition};
-use crate::pipelines::{Hosted, Refusal};
+use crate::pipelines::{Hosted, Refusal, Result};
 use crate::services::{is_log, outputs_name};
 use crate::util::lock;
 
 impl Cluster {
     /// Checks that the pipeline in `definition` can be restored from a backup, and replicated. Fails if
     /// another server may already have events under its name. The caller holds the change lock.
-    pub(in crate::cluster) fn check_restore(&self, definition: &Definition) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn check_restore(&self, definition: &Definition) -> Result {
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         self.unused_slot(&definition.name)?;
         self.ensure_majority_can_run(&definition.name, &text_for_list(definition)?)?;
@@ -44,7 +44,7 @@ impl Cluster {
     }
 
     /// Converts a restored pipeline, which is open as a local one. The caller holds the change lock.
-    pub(in crate::cluster) fn replicate_restored(&self, definition: &Definition) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn replicate_restored(&self, definition: &Definition) -> Result {
         // No stage has started yet, so there is none to wait for.
         let stop_limit = Duration::ZERO;
         self.convert(&definition.name, &text_for_list(definition)?, stop_limit)?;
@@ -56,7 +56,7 @@ impl Cluster {
     ///
     /// A conversion that fails is undone, so the pipeline stays local. If undoing fails too, or the list
     /// doesn't respond, `reconcile` finishes the conversion later instead.
-    pub(super) fn convert(&self, name: &str, text: &str, limit: Duration) -> Result<(), Refusal> {
+    pub(super) fn convert(&self, name: &str, text: &str, limit: Duration) -> Result {
         let slot = self.unused_slot(name)?;
         let local = self.pipelines.get(name).ok_or_else(|| self.not_open(name))?;
         let local_spec = local.pipeline.spec().clone();
@@ -67,7 +67,7 @@ impl Cluster {
         // Close the stream before checking `prepared`, because `undo_conversion` needs a closed stream too.
         let local_end = close_stream(local);
 
-        let undo_and_refuse = |refusal: Refusal| -> Result<(), Refusal> {
+        let undo_and_refuse = |refusal: Refusal| -> Result {
             self.undo_conversion(name, listing.id, &local_spec, local_end)?;
             Err(refusal)
         };
@@ -85,7 +85,7 @@ impl Cluster {
     }
 
     /// Returns the list's slot for this name. Fails if a replicated pipeline has the name.
-    fn unused_slot(&self, name: &str) -> Result<Slot, Refusal> {
+    fn unused_slot(&self, name: &str) -> Result<Slot> {
         let slot = self.reconcile_entry(name)?;
         if slot.listing().is_some() {
             return Err(self.name_taken(name));
@@ -97,7 +97,7 @@ impl Cluster {
 
     /// Prepares the stream's notes, which are replicated with it, so that another server can take over as the
     /// leader.
-    fn prepare_notes(&self, name: &str, local_spec: &Definition, stream: &Stream) -> Result<(), Refusal> {
+    fn prepare_notes(&self, name: &str, local_spec: &Definition, stream: &Stream) -> Result {
         let directory = self.pipelines.directory().join(name);
         // The inputs' positions are in local files, which the next leader may lack. So copy them to notes.
         copy_positions_to_notes(&directory, local_spec, stream)
@@ -109,13 +109,7 @@ impl Cluster {
 
     /// Makes the pipeline local again after a failed conversion. `id` is the id that the conversion chose for
     /// the replicated pipeline, and `local_end` is where the events ended before the conversion.
-    fn undo_conversion(
-        &self,
-        name: &str,
-        id: u64,
-        local_spec: &Definition,
-        local_end: Sequence,
-    ) -> Result<(), Refusal> {
+    fn undo_conversion(&self, name: &str, id: u64, local_spec: &Definition, local_end: Sequence) -> Result {
         let directory = self.pipelines.directory().join(name);
         let replica_end = self.halt_and_find_end(name)?;
         // During the conversion, this server may have led the replica and acknowledged further events. If the
@@ -140,7 +134,7 @@ impl Cluster {
     }
 
     /// Halts the pipeline's replica, and returns the sequence at which its events end.
-    fn halt_and_find_end(&self, name: &str) -> Result<Sequence, Refusal> {
+    fn halt_and_find_end(&self, name: &str) -> Result<Sequence> {
         // Read the status before the halt, because a halted replica has none.
         let reported_end = self.status(name).map_or(0, |status| status.next);
         let stream = self.pipelines.get(name).map(|hosted| hosted.pipeline.stream().clone());
@@ -152,7 +146,7 @@ impl Cluster {
     }
 
     /// Fails unless the pipeline's journal has the events up to `end`, so that it can be opened there.
-    fn ensure_journal_reaches(&self, name: &str, end: Sequence) -> Result<(), Refusal> {
+    fn ensure_journal_reaches(&self, name: &str, end: Sequence) -> Result {
         if Reader::open(self.pipelines.stream_directory(name), end).is_ok() {
             return Ok(());
         }
@@ -202,7 +196,7 @@ impl Cluster {
     /// Opens a closed local pipeline as a replica, with its events, and waits until this server leads it. The
     /// cluster's list doesn't have the pipeline yet, so no server that lacks the events can become its
     /// leader.
-    fn lead_alone(&self, name: &str, listing: &Listing) -> Result<(), Refusal> {
+    fn lead_alone(&self, name: &str, listing: &Listing) -> Result {
         let directory = self.pipelines.directory().join(name);
         let record = Record { is_converting: true, ..Record::new(listing.clone()) };
         // Release 63fbeac may have left a replica's files in a local pipeline's directory, with another

@@ -14,7 +14,7 @@ use disruptor_api::{Definition, Problem};
 
 use crate::cluster::disk::Record;
 use crate::cluster::{Cluster, wire};
-use crate::pipelines::Refusal;
+use crate::pipelines::{Refusal, Result};
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -45,11 +45,7 @@ fn refusal_for_data_on(peer: &str, definition: &Definition) -> Refusal {
 impl Cluster {
     /// Fails if another server may already have the pipeline's data. Creating the pipeline would then give
     /// the cluster two different sets of events under one name.
-    pub(super) fn ensure_no_peer_has_data(
-        &self,
-        definition: &Definition,
-        creator: Creator,
-    ) -> Result<(), Refusal> {
+    pub(super) fn ensure_no_peer_has_data(&self, definition: &Definition, creator: Creator) -> Result {
         // The caller must hold the lock on pipeline changes. Otherwise this server could get a pipeline with
         // the name while it asks the others.
         self.pipelines.assert_changes_locked();
@@ -75,7 +71,7 @@ impl Cluster {
 
     /// Returns the connected servers. For a pipeline from the configuration, this adds every voter, and fails
     /// if the voters aren't known yet.
-    fn peers_to_ask(&self, creator: Creator) -> Result<BTreeSet<String>, Refusal> {
+    fn peers_to_ask(&self, creator: Creator) -> Result<BTreeSet<String>> {
         let voters = self.raft.list_details().map(|it| it.voters).unwrap_or_default();
         let mut peers = BTreeSet::from_iter(self.raft.connected_nodes());
         if creator == Creator::Configuration {
@@ -89,7 +85,7 @@ impl Cluster {
 
     /// Asks `peer` whether it has the pipeline's data, and fails if it does. Otherwise returns whether the
     /// peer has answered.
-    fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool, Refusal> {
+    fn ask_peer(&self, peer: &str, definition: &Definition) -> Result<bool> {
         let request = [&[wire::HAS_PIPELINE], definition.name.as_bytes()].concat();
         let response = self.raft.request(peer, request, PEER_TIMEOUT).ok().flatten();
         // A peer responds with `HAS_DATA` if it has a pipeline of this name that is local, or is still being

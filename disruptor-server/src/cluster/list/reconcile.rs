@@ -36,7 +36,7 @@ use crate::cluster::listing::definition_of;
 use crate::cluster::warnings::Warning;
 use crate::cluster::{Cluster, INTERVAL, Replica, one_line};
 use crate::pipeline::restore_mark;
-use crate::pipelines::{Refusal, is_unfinished_restore};
+use crate::pipelines::{Refusal, Result, is_unfinished_restore};
 use crate::util::{lock, log};
 
 /// How many times an entry is reread while other servers keep changing it.
@@ -110,7 +110,7 @@ impl Cluster {
     /// A backup needs an up-to-date replica of each listed pipeline. A missing replica would give it a 404.
     /// An outdated replica would give it outdated targets, which are the pipelines that the stages publish
     /// to.
-    fn catch_up_with(&self, list: &List) -> Result<(), Refusal> {
+    fn catch_up_with(&self, list: &List) -> Result {
         if !self.has_missed_changes(list) {
             return Ok(());
         }
@@ -132,7 +132,7 @@ impl Cluster {
     /// Call this before checking a client's request to change the pipeline, so that the check sees the
     /// current pipeline. `action` names the request in an error message. The caller must not hold the change
     /// lock.
-    pub(crate) fn catch_up(&self, name: &str, action: &'static str) -> Result<(), Refusal> {
+    pub(crate) fn catch_up(&self, name: &str, action: &'static str) -> Result {
         let exists_here = self.pipelines.get(name).is_some() || self.pipelines.failure(name).is_some();
         let is_local = exists_here && !self.has_replica(name);
         if is_local {
@@ -146,7 +146,7 @@ impl Cluster {
     }
 
     /// Reconciles one name under the change lock. If this server then has a replica, waits for it to open.
-    fn reconcile_and_await_replica(&self, name: &str) -> Result<(), Refusal> {
+    fn reconcile_and_await_replica(&self, name: &str) -> Result {
         let one_at_a_time = self.pipelines.lock_changes();
         self.reconcile_entry(name)?;
         drop(one_at_a_time);
@@ -173,7 +173,7 @@ impl Cluster {
     }
 
     /// Reads the whole list, and retries after errors for up to `LIST_TIMEOUT`.
-    fn wait_for_list(&self) -> Result<List, Refusal> {
+    fn wait_for_list(&self) -> Result<List> {
         let deadline = Instant::now() + LIST_TIMEOUT;
         let mut list = self.read_whole_list();
         while list.is_err() && Instant::now() < deadline {
@@ -185,7 +185,7 @@ impl Cluster {
 
     /// Reconciles the whole list with this server, and records which names have problems. An error in one
     /// pipeline doesn't hold up the others, and the first error is returned.
-    pub(in crate::cluster) fn reconcile(&self) -> Result<(), Refusal> {
+    pub(in crate::cluster) fn reconcile(&self) -> Result {
         // Write the replicas' records that have changed only in memory so far, as when a pipeline gets its
         // first event.
         self.save_changed_records();
@@ -242,7 +242,7 @@ impl Cluster {
 
     /// If this server leads the pipeline, removes the consumers that a former leader has recreated for
     /// removed stages. That must precede an edit, which may add such a stage again.
-    pub(super) fn remove_returned_stages(&self, name: &str) -> Result<(), Refusal> {
+    pub(super) fn remove_returned_stages(&self, name: &str) -> Result {
         let has_any = self.pipelines.get(name).is_some_and(|it| !it.pipeline.returned_stages().is_empty());
         if !has_any || !self.leads(name) {
             return Ok(());
@@ -259,7 +259,7 @@ impl Cluster {
         })
     }
 
-    fn read_whole_list(&self) -> Result<List, Refusal> {
+    fn read_whole_list(&self) -> Result<List> {
         self.read_list(None)
     }
 
@@ -267,7 +267,7 @@ impl Cluster {
     ///
     /// A deletion overrides everything else, so this also makes the list and this server agree on the
     /// tombstones, which record the deleted pipelines.
-    pub(super) fn read_list(&self, only: Option<&str>) -> Result<List, Refusal> {
+    pub(super) fn read_list(&self, only: Option<&str>) -> Result<List> {
         // Clone this server's tombstones before reading the list. In the other order, a deletion between the
         // two steps would look like a tombstone that the list has lost.
         let own = lock(&self.tombstones).all.clone();
@@ -302,7 +302,7 @@ impl Cluster {
 
     /// Writes back the tombstones that `list` has lost. `own` is an earlier clone of this server's
     /// tombstones.
-    fn put_back_tombstones(&self, own: &BTreeSet<(String, u64)>, list: &List) -> Result<(), Refusal> {
+    fn put_back_tombstones(&self, own: &BTreeSet<(String, u64)>, list: &List) -> Result {
         for (name, id) in own.difference(&list.tombstones) {
             if !lock(&self.tombstones).has(name, *id) {
                 // Another thread has removed this tombstone since the clone, because a recovery has dropped
@@ -317,7 +317,7 @@ impl Cluster {
 
     /// Reconciles the list and this server for one pipeline name, and returns the name's slot in the list.
     /// The caller holds the change lock.
-    pub(super) fn reconcile_entry(&self, name: &str) -> Result<Slot, Refusal> {
+    pub(super) fn reconcile_entry(&self, name: &str) -> Result<Slot> {
         self.pipelines.assert_changes_locked();
         for _ in 0..MAX_ATTEMPTS {
             self.ensure_running()?;
@@ -349,7 +349,7 @@ impl Cluster {
     }
 
     /// Replicates a pipeline that the list has.
-    fn follow_entry(&self, name: &str, listing: Listing) -> Result<(), Refusal> {
+    fn follow_entry(&self, name: &str, listing: Listing) -> Result {
         if self.has_local(name) {
             // A local pipeline has the name, so there can be no replica. Only make the local pipeline refuse
             // events.
@@ -427,7 +427,7 @@ impl Cluster {
 
     /// Writes this server's `listing` to the pipeline list, unless the list's entry has changed since it was
     /// read as `slot`.
-    fn restore_entry(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<(), Refusal> {
+    fn restore_entry(&self, name: &str, listing: &Listing, slot: &Slot) -> Result {
         let is_stored = self.raft.put_listing(name, listing, slot)?;
         // `slot` still shows what the list had before this write. A change of `has_events` needs no line.
         let was_listed =

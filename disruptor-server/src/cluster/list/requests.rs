@@ -19,7 +19,7 @@ use super::namesakes::Creator;
 use crate::cluster::listing::{definition_of, text_for_list};
 use crate::cluster::{Cluster, POLL_INTERVAL, one_line};
 use crate::pipeline::Pipeline;
-use crate::pipelines::{Created, Hosted, Instance, Original, Refusal};
+use crate::pipelines::{Created, Hosted, Instance, Original, Refusal, Result};
 
 /// How long to wait for a new pipeline to get a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ impl From<Error> for Refusal {
 impl Cluster {
     /// Creates a pipeline on all servers, unless the name is taken, and waits for its leader. A taken name
     /// gives `SameExists` if its pipeline is replicated and has the same definition, and else `OtherExists`.
-    pub(crate) fn create(&self, definition: &Definition) -> Result<Created, Refusal> {
+    pub(crate) fn create(&self, definition: &Definition) -> Result<Created> {
         let name = &definition.name;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
         // Wait before taking the lock, so that concurrent requests wait in parallel.
@@ -78,7 +78,7 @@ impl Cluster {
 
     /// Adds a pipeline to the cluster's list of pipelines, unless its name is taken. Returns the entry that
     /// has the name afterwards. The caller must hold `lock_changes`.
-    pub(super) fn declare(&self, definition: &Definition, creator: Creator) -> Result<Declared, Refusal> {
+    pub(super) fn declare(&self, definition: &Definition, creator: Creator) -> Result<Declared> {
         let name = &definition.name;
         let new = Listing::new(&text_for_list(definition)?);
         loop {
@@ -101,7 +101,7 @@ impl Cluster {
     /// has then lost the entry, and that server is about to restore it. So the name isn't free.
     ///
     /// `slot` is what the list has under `name`: it must be vacant, or record a deletion.
-    pub(super) fn ensure_no_replica_remains(&self, name: &str, slot: &Slot) -> Result<(), Refusal> {
+    pub(super) fn ensure_no_replica_remains(&self, name: &str, slot: &Slot) -> Result {
         let members = self.membership.members();
         if self.has_replica(name) {
             return Err(still_held(name, self.node()));
@@ -128,7 +128,7 @@ impl Cluster {
         definition: &Definition,
         original: Option<&Original>,
         limit: Duration,
-    ) -> Result<Arc<Hosted>, Refusal> {
+    ) -> Result<Arc<Hosted>> {
         let name = &definition.name;
         let text = text_for_list(definition)?;
         Pipeline::validate(definition, &self.pipelines.kinds())?;
@@ -152,7 +152,7 @@ impl Cluster {
 
     /// Makes the other servers act on a change, and waits for the pipeline's leader. The caller must not hold
     /// `lock_changes`.
-    pub(in crate::cluster) fn complete_change(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
+    pub(in crate::cluster) fn complete_change(&self, name: &str) -> Result<Arc<Hosted>> {
         let confirmed = self.announce(name);
         let hosted = self.wait_for_leader(name)?;
         let Some(leader) = self.other_leader(name) else { return Ok(hosted) };
@@ -171,7 +171,7 @@ impl Cluster {
     ///
     /// `original` is the version that the client has edited, if known. If someone else has since recreated
     /// the pipeline, or changed its definition to anything but `text`, this fails with `Outdated`.
-    fn change_listing(&self, name: &str, text: &str, original: Option<&Original>) -> Result<(), Refusal> {
+    fn change_listing(&self, name: &str, text: &str, original: Option<&Original>) -> Result {
         loop {
             let slot = self.reconcile_entry(name)?;
             let listed = slot.listing().ok_or_else(Refusal::deleted_meanwhile)?;
@@ -198,7 +198,7 @@ impl Cluster {
     }
 
     /// Deletes a pipeline on all servers. Returns false if the pipeline doesn't exist.
-    pub(crate) fn delete(&self, name: &str) -> Result<bool, Refusal> {
+    pub(crate) fn delete(&self, name: &str) -> Result<bool> {
         self.raft.refresh_list("delete the pipeline")?;
         let one_at_a_time = self.pipelines.lock_changes();
         // Delete by the id of this server's replica rather than by name, because another server may have
@@ -222,7 +222,7 @@ impl Cluster {
     }
 
     /// Reads the list, and returns whether the pipeline with this id was deleted and another has its name.
-    fn was_recreated(&self, name: &str, id: u64) -> Result<bool, Refusal> {
+    fn was_recreated(&self, name: &str, id: u64) -> Result<bool> {
         let list = self.raft.list(Some(name))?;
         let was_deleted = list.tombstones.contains(&(name.to_owned(), id));
         let listed = list.slots.get(name).and_then(Slot::listing);
@@ -231,7 +231,7 @@ impl Cluster {
 
     /// Waits until a pipeline that was just created or changed is open on this server and has a leader. For
     /// up to `VOTERS_TIMEOUT`, it also waits for voters, so that even the first events reach a majority.
-    fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>, Refusal> {
+    fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>> {
         let wanted_voters = self.wanted_voters();
         // A server may be slow to become a voter. So after this deadline, having a leader is enough.
         let voters_deadline = Instant::now() + VOTERS_TIMEOUT;
@@ -289,7 +289,7 @@ impl Cluster {
 }
 
 /// Fails if the voters of a deleted pipeline that haven't confirmed the deletion could still commit events.
-fn ensure_no_majority_remains(voters: &[String], confirmed: &BTreeSet<String>) -> Result<(), Refusal> {
+fn ensure_no_majority_remains(voters: &[String], confirmed: &BTreeSet<String>) -> Result {
     let silent: Vec<&str> = voters.iter().map(String::as_str).filter(|it| !confirmed.contains(*it)).collect();
     if silent.len() <= voters.len() / 2 {
         return Ok(());

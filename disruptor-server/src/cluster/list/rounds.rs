@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use crate::cluster::{Cluster, INTERVAL, one_line};
-use crate::pipelines::Refusal;
+use crate::pipelines::Result;
 use crate::util::{lock, log};
 
 impl Cluster {
@@ -27,7 +27,7 @@ impl Cluster {
 
     /// Reports the `result` of a round. An error becomes this server's problem, and a success clears the
     /// problem.
-    fn report_round(&self, result: Result<(), Refusal>) {
+    fn report_round(&self, result: Result) {
         let problem = result.err().map(|refusal| one_line(&refusal.problems()));
         // Log only a change, so that a lasting problem isn't logged in every round. `ensure_running` fails
         // while the server is stopping or leaving the cluster. The problem then stays as it is.

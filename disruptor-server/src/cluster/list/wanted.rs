@@ -11,7 +11,7 @@ use disruptor_api::{Definition, Problem};
 use super::namesakes::Creator;
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
 use crate::cluster::{Cluster, log_stays_local, one_line};
-use crate::pipelines::{Hosted, Refusal};
+use crate::pipelines::{Hosted, Refusal, Result};
 use crate::util::lock;
 
 /// What kind of local pipeline has the name of a configured pipeline. A *local* pipeline has no replicas.
@@ -35,7 +35,7 @@ impl Cluster {
 
     /// Declares the configured pipelines that don't exist in the cluster yet. Tries all of them, and returns
     /// the first error.
-    pub(super) fn declare_pending(&self) -> Result<(), Refusal> {
+    pub(super) fn declare_pending(&self) -> Result {
         let pending = lock(&self.state).pending_declarations.clone();
         let mut result = Ok(());
         for definition in pending {
@@ -49,7 +49,7 @@ impl Cluster {
     ///
     /// If this server has a local (unreplicated) pipeline of that name, that pipeline stays as it is. Only a
     /// service's log is converted to a replicated one.
-    fn declare_configured(&self, definition: &Definition) -> Result<(), Refusal> {
+    fn declare_configured(&self, definition: &Definition) -> Result {
         let name = &definition.name;
         let one_at_a_time = self.pipelines.lock_changes();
         let result = match self.find_local(definition) {
@@ -104,7 +104,7 @@ impl Cluster {
     /// local, the other servers would start a second instance of the service with an empty state.
     ///
     /// The caller must not hold `lock_changes`, because the conversion takes that lock.
-    fn replicate_service_log(&self, local: Arc<Hosted>, configured: &Definition) -> Result<(), Refusal> {
+    fn replicate_service_log(&self, local: Arc<Hosted>, configured: &Definition) -> Result {
         let mut replicated = local.pipeline.spec().clone();
         replicated.consistency = configured.consistency;
         // The conversion closes and replaces the local pipeline, so don't keep it alive here.

@@ -13,9 +13,10 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use disruptor_engine::{BoxError, Reader, Sequence, Stream, files};
+use disruptor_engine::{Reader, Sequence, Stream, files};
 use disruptor_service::{Error, FailureKind, last_acceptance};
 
+use super::Result;
 use crate::cluster::Cluster;
 use crate::services::{Action, ServiceHost, outputs_name};
 use crate::util::log;
@@ -73,7 +74,7 @@ impl Cluster {
 
     /// Tells the other replicas that this leader's outputs are the accepted ones: saves a note in the
     /// service's log, and waits until the note is replicated. Does nothing for a local service.
-    fn announce_acceptance(&self, host: &ServiceHost) -> Result<(), BoxError> {
+    fn announce_acceptance(&self, host: &ServiceHost) -> Result {
         let service = &host.name;
         if !self.has_replica(service) {
             return Ok(());
@@ -97,7 +98,7 @@ impl Cluster {
     ///
     /// The caller holds the lock from `lock_changes`, so no other thread writes the note or moves the
     /// outputs.
-    pub(super) fn note_acceptance(&self, service: &str, log: &Stream) -> Result<(), BoxError> {
+    pub(super) fn note_acceptance(&self, service: &str, log: &Stream) -> Result {
         // `end` is where the log ended at the acceptance. It identifies the acceptance.
         let Some(end) = unnoted_acceptance(log)? else { return Ok(()) };
         tracing::debug!(service, end, "this server's outputs are the accepted ones");
@@ -141,7 +142,7 @@ impl Acceptance {
 
 /// Returns the sequence at which the log ended when a divergence was last accepted. Returns `None` if none
 /// was accepted, or if `ACCEPTANCE_NOTE` already tells the other replicas of it.
-pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>, BoxError> {
+pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>> {
     let Some(end) = last_acceptance(log)? else { return Ok(None) };
     let noted = Acceptance::parse(&log.note(ACCEPTANCE_NOTE)?.unwrap_or_default());
     Ok(if noted.end < end { Some(end) } else { None })
@@ -149,7 +150,7 @@ pub(super) fn unnoted_acceptance(log: &Stream) -> Result<Option<Sequence>, BoxEr
 
 /// Copies the record of the last accepted divergence from `log` to a file in the directory `outputs`. Without
 /// that file, new outputs would seem to predate the acceptance, and would count as outdated.
-pub(super) fn mark_as_up_to_date(log: &Stream, outputs: &Path) -> Result<(), BoxError> {
+pub(super) fn mark_as_up_to_date(log: &Stream, outputs: &Path) -> Result {
     if let Some(noted) = log.note(ACCEPTANCE_NOTE)? {
         files::replace(&outputs.join(ACCEPTANCE_FILE), &noted)?;
     }
@@ -158,7 +159,7 @@ pub(super) fn mark_as_up_to_date(log: &Stream, outputs: &Path) -> Result<(), Box
 
 /// Whether the outputs in the directory `outputs` are outdated, because an accepted divergence has made
 /// another replica's outputs the right ones. No server may copy outdated outputs.
-pub(super) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool, BoxError> {
+pub(super) fn is_outdated(log: &Path, outputs: &Path) -> Result<bool> {
     // The note is replicated, and has the service's last acceptance.
     let Some(noted) = Reader::note(log, ACCEPTANCE_NOTE)? else { return Ok(false) };
     // The file has the last acceptance with which these outputs agree.

@@ -21,10 +21,11 @@ use std::ops::Range;
 use std::time::Duration;
 
 use disruptor_engine::replica::{Batch, Mirror, Replica};
-use disruptor_engine::{BoxError, Sequence, Stream};
+use disruptor_engine::{Sequence, Stream};
 use disruptor_service::{first_output, first_output_for};
 use serde::{Deserialize, Serialize};
 
+use super::Result;
 use super::acceptance::is_outdated;
 use crate::cluster::{Cluster, wire};
 use crate::services::{OutputsState, outputs_name};
@@ -110,7 +111,7 @@ pub(super) struct Backfill {
 impl Backfill {
     /// Prepares to copy from another server the outputs that precede the newest snapshot of `log`. Returns
     /// `None` if there are no such outputs: the service then computes all its outputs from `log`.
-    pub(super) fn new(log: &Stream) -> Result<Option<Self>, BoxError> {
+    pub(super) fn new(log: &Stream) -> Result<Option<Self>> {
         let has_older_outputs = first_output_after_newest_snapshot(log)? > 0;
         let first_computable = first_output(log)?;
         Ok(has_older_outputs.then_some(Self { first_computable, source: None }))
@@ -123,7 +124,7 @@ impl Backfill {
         service: &str,
         outputs: &Stream,
         leads: bool,
-    ) -> Result<BackfillStep, BoxError> {
+    ) -> Result<BackfillStep> {
         match self.source.take() {
             Some(source) => self.copy_batch(cluster, service, outputs, source),
             None => self.choose_source(cluster, service, outputs, leads),
@@ -137,7 +138,7 @@ impl Backfill {
         service: &str,
         outputs: &Stream,
         source: String,
-    ) -> Result<BackfillStep, BoxError> {
+    ) -> Result<BackfillStep> {
         let next = outputs.next_sequence();
         let Some(Fetched { batch, source_end }) = cluster.fetch_batch(&source, service, next) else {
             tracing::debug!(service, source, next, "the source of the outputs has failed");
@@ -162,7 +163,7 @@ impl Backfill {
         service: &str,
         outputs: &Stream,
         leads: bool,
-    ) -> Result<BackfillStep, BoxError> {
+    ) -> Result<BackfillStep> {
         let next = outputs.next_sequence();
         let own = OwnOutputs { next, is_empty: outputs.first_sequence()? == next };
         let survey = cluster.survey(service);
@@ -230,14 +231,14 @@ impl Backfill {
 
 /// Returns the sequence of the first output after the newest usable snapshot. Without such a snapshot,
 /// returns the sequence of the first output that the service can compute from `log`.
-fn first_output_after_newest_snapshot(log: &Stream) -> Result<Sequence, BoxError> {
+fn first_output_after_newest_snapshot(log: &Stream) -> Result<Sequence> {
     // `first_output_for` picks the newest snapshot before a given output. `MAX` allows any snapshot.
     Ok(first_output_for(log, Sequence::MAX)?)
 }
 
 impl Cluster {
     /// Whether another server's outputs begin earlier than this server's `outputs`, and end no earlier.
-    pub(super) fn peer_has_older_outputs(&self, service: &str, outputs: &Stream) -> Result<bool, BoxError> {
+    pub(super) fn peer_has_older_outputs(&self, service: &str, outputs: &Stream) -> Result<bool> {
         let first = outputs.first_sequence()?;
         let next = outputs.committed();
         if first <= 0 {

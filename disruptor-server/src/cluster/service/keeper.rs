@@ -30,14 +30,14 @@ use std::{fs, thread};
 
 use disruptor_api::Retention;
 use disruptor_engine::replica::Mirror;
-use disruptor_engine::{BoxError, Sequence, Stream, files};
+use disruptor_engine::{Sequence, Stream, files};
 use disruptor_service::{FailureKind, Phase, first_output};
 
 use super::backfill::{Backfill, BackfillStep};
 use super::origin::{DIVERGED, check_or_record_origin};
 use super::repair::{Cure, RECHECK_INTERVAL, Repairer};
 use super::stage_progress::{StageProgress, export_groups};
-use super::{acceptance, builds};
+use super::{Result, acceptance, builds};
 use crate::cluster::{Cluster, one_line};
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Hosted, has_damage};
@@ -174,7 +174,7 @@ impl Keeper {
     }
 
     /// Checks the outputs. If a repair has closed them, this first tries to reopen them.
-    fn check(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
+    fn check(&mut self, cluster: &Cluster) -> Result {
         let reopened = self.repairer.reopen(cluster);
         let name = outputs_name(&self.host.name);
         let Some(outputs) = cluster.pipelines.get(&name) else {
@@ -187,7 +187,7 @@ impl Keeper {
     }
 
     /// Examines open outputs, and then lets the service use them, repairs them or replaces them.
-    fn check_open(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result<(), BoxError> {
+    fn check_open(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result {
         let LogAccess { state, leads } = self.host.log_access();
         let mirror = Mirror::new(outputs.pipeline.stream());
         // Only the leader runs the stages that read the outputs.
@@ -227,7 +227,7 @@ impl Keeper {
 
     /// Handles the outputs pipeline `name` while it isn't open. If it has failed to open because of damage
     /// that can be repaired now, this repairs it. Any other failure to open is returned as the error.
-    fn check_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<(), BoxError> {
+    fn check_unopened(&mut self, cluster: &Cluster, name: &str) -> Result {
         let Some(problems) = cluster.pipelines.failure(name) else { return Ok(()) };
         // An empty path tells the repairer that it isn't known which file is damaged.
         let unknown_file = Path::new("");
@@ -261,7 +261,7 @@ impl Keeper {
     }
 
     /// Returns the condition of the outputs, and prepares their repair or replacement if they need one.
-    fn examine(&mut self, turn: &Turn<'_>) -> Result<Condition, BoxError> {
+    fn examine(&mut self, turn: &Turn<'_>) -> Result<Condition> {
         assert!(turn.log_state != LogState::Restoring, "outputs can be judged only against a complete log");
         let damaged_file = self.record_damage(turn);
         // A local service has no other server to compare with or to copy from.
@@ -302,7 +302,7 @@ impl Keeper {
     }
 
     /// Returns how to repair a damaged file of the outputs, or `None` if it can't be repaired in this turn.
-    fn prepare_cure(&mut self, turn: &Turn<'_>, file: &Path) -> Result<Option<Cure>, BoxError> {
+    fn prepare_cure(&mut self, turn: &Turn<'_>, file: &Path) -> Result<Option<Cure>> {
         // A repair closes the outputs, but a leader needs them for the service's calls. So a leader only
         // reports the damage, hands over the leadership, and repairs the outputs as a standby.
         if turn.leads {
@@ -318,14 +318,14 @@ impl Keeper {
 
     /// Chooses where the outputs stream begins when it is created again: at the first output that the service
     /// can compute from its log.
-    fn prepare_replacement(&self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn prepare_replacement(&self, turn: &Turn<'_>) -> Result {
         self.host.set_first_output(first_output(turn.log)?);
         Ok(())
     }
 
     /// Takes the next step of copying older outputs, if any are missing, and returns the condition of the
     /// outputs after that step.
-    fn examine_backfill(&mut self, turn: &Turn<'_>) -> Result<Condition, BoxError> {
+    fn examine_backfill(&mut self, turn: &Turn<'_>) -> Result<Condition> {
         Ok(match self.step_backfill(turn)? {
             BackfillStep::Done => {
                 self.tracked.backfill = None;
@@ -349,7 +349,7 @@ impl Keeper {
     }
 
     /// Lets the service use the outputs, and runs their stages if this server leads.
-    fn serve(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn serve(&mut self, turn: &Turn<'_>) -> Result {
         if !turn.is_replicated {
             self.serve_local(turn);
             return Ok(());
@@ -404,7 +404,7 @@ impl Keeper {
     ///
     /// An operator's command to accept a divergence writes that note itself. The note is missing if the
     /// command was interrupted, or if the program accepted the divergence without an operator.
-    fn finish_acceptance(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn finish_acceptance(&mut self, turn: &Turn<'_>) -> Result {
         if !self.may_note_acceptance(turn) || !is_due(self.tracked.checked_acceptance_at, RECHECK_INTERVAL) {
             return Ok(());
         }
@@ -431,7 +431,7 @@ impl Keeper {
 
     /// On the leader, starts the stages that read the outputs, unless they already run. While they run, this
     /// exports their progress to the other replicas every `PROGRESS_INTERVAL`.
-    fn lead_stages(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn lead_stages(&mut self, turn: &Turn<'_>) -> Result {
         if self.host.replica.runs_output_stages() {
             if is_due(self.tracked.progress_copied_at, PROGRESS_INTERVAL) {
                 self.export_progress(turn)?;
@@ -448,7 +448,7 @@ impl Keeper {
 
     /// Copies the progress of the outputs' stages and consumer groups into notes of the service's log. The
     /// progress reaches the other replicas that way, because only the log is replicated.
-    fn export_progress(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn export_progress(&mut self, turn: &Turn<'_>) -> Result {
         // `export` also copies the outputs' own notes. Count how often they were saved, so that
         // `confirm_exported_notes` can confirm these saves later. Count before `export`, so that the count
         // includes no save that `export` has missed.
@@ -460,13 +460,13 @@ impl Keeper {
     }
 
     /// Applies the progress in the log's notes to this server's stages and groups.
-    fn import_progress(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn import_progress(&mut self, turn: &Turn<'_>) -> Result {
         self.tracked.progress.import(turn.log, turn.outputs.stream(), &turn.outputs.stage_names())?;
         self.record_progress_copy(turn)
     }
 
     /// Updates `self.tracked` after the stages' progress has been exported or imported.
-    fn record_progress_copy(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn record_progress_copy(&mut self, turn: &Turn<'_>) -> Result {
         let oldest_output = turn.outputs.stream().first_sequence()?;
         let first_needed = self.tracked.progress.first_needed_output();
         let lacks_needed_output = first_needed.is_some_and(|needed| needed < oldest_output);
@@ -491,7 +491,7 @@ impl Keeper {
 
     /// Checks, once per `OLDER_OUTPUTS_INTERVAL`, whether another server has older outputs that this server
     /// should have too. A replica that bfcde3e created can lack the outputs before a snapshot.
-    fn look_for_older_outputs(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn look_for_older_outputs(&mut self, turn: &Turn<'_>) -> Result {
         let keeps_all = turn.outputs.spec().retention.unwrap_or_default() == Retention::All;
         // Older outputs matter only if retention keeps everything, or if a stage needs one of them.
         let wants_older = keeps_all || self.tracked.missing_output.is_some();
@@ -505,7 +505,7 @@ impl Keeper {
 
     /// Takes the next step of a backfill, which copies older outputs from another server. A backfill begins
     /// only if the outputs stream is empty.
-    fn step_backfill(&mut self, turn: &Turn<'_>) -> Result<BackfillStep, BoxError> {
+    fn step_backfill(&mut self, turn: &Turn<'_>) -> Result<BackfillStep> {
         let outputs = turn.outputs.stream();
         if self.tracked.backfill.is_none() && is_empty(outputs)? {
             // This is `None` if there is nothing to copy, because the service computes all its outputs by
@@ -519,7 +519,7 @@ impl Keeper {
 
     /// Returns why the outputs stream must be replaced, if it must. This also writes and removes the file
     /// `DIVERGED`, which marks outputs that a diverged service has written.
-    fn reason_to_replace(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>, BoxError> {
+    fn reason_to_replace(&mut self, turn: &Turn<'_>) -> Result<Option<&'static str>> {
         // `Restored` means that the outputs haven't been checked against the log yet.
         if turn.log_state == LogState::Restored && !self.outputs_come_from_log(turn)? {
             return Ok(Some("it was computed from a log that has been replaced"));
@@ -546,7 +546,7 @@ impl Keeper {
 
     /// Whether the outputs were computed from this replica of the log. Outputs with no recorded origin count
     /// as computed from it, and are recorded as such.
-    fn outputs_come_from_log(&self, turn: &Turn<'_>) -> Result<bool, BoxError> {
+    fn outputs_come_from_log(&self, turn: &Turn<'_>) -> Result<bool> {
         // Another thread may turn the replicated log into a local one, which has no id. The lock holds that
         // thread off until `id` has been recorded.
         let _origins = lock(&turn.cluster.origins);
@@ -556,7 +556,7 @@ impl Keeper {
 
     /// Marks the outputs of a diverged service with the file `DIVERGED`. Unlike the service's own report of
     /// the divergence, the file survives a restart.
-    fn mark_outputs_as_diverged(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn mark_outputs_as_diverged(&mut self, turn: &Turn<'_>) -> Result {
         let outputs = turn.outputs.stream();
         // Only the outputs added since the service's start can be wrong. If there are none, no mark is
         // needed.
@@ -569,7 +569,7 @@ impl Keeper {
 
     /// Removes the outputs' marker file `DIVERGED` if their divergence has been accepted, which makes these
     /// outputs the right ones.
-    fn forget_divergence_if_accepted(&mut self, turn: &Turn<'_>, phase: Phase) -> Result<(), BoxError> {
+    fn forget_divergence_if_accepted(&mut self, turn: &Turn<'_>, phase: Phase) -> Result {
         // A diverged service runs as the leader only after the divergence has been accepted.
         let runs_as_leader = turn.leads && matches!(phase, Phase::Recovering | Phase::Live);
         if self.tracked.has_diverged_file && runs_as_leader {
@@ -581,7 +581,7 @@ impl Keeper {
 
     /// Checks, at most once per `RECHECK_INTERVAL`, whether the outputs are outdated and another server
     /// offers a replacement. Stores the answer in `peer_has_accepted_outputs`.
-    fn check_if_outdated(&mut self, turn: &Turn<'_>) -> Result<(), BoxError> {
+    fn check_if_outdated(&mut self, turn: &Turn<'_>) -> Result {
         if !is_due(self.tracked.checked_outdated_at, RECHECK_INTERVAL) {
             return Ok(());
         }
@@ -615,6 +615,6 @@ fn is_due(last: Option<Instant>, interval: Duration) -> bool {
     last.is_none_or(|last| last.elapsed() >= interval)
 }
 
-fn is_empty(stream: &Stream) -> Result<bool, BoxError> {
+fn is_empty(stream: &Stream) -> Result<bool> {
     Ok(stream.first_sequence()? == stream.next_sequence())
 }

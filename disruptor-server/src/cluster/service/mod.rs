@@ -27,3 +27,5 @@ pub(super) use keeper::Keeper;
 pub(super) use origin::forget_origin;
 pub(crate) use stage_progress::export_groups;
 pub(super) use stage_progress::remove_progress_notes;
+
+type Result<T = (), E = disruptor_engine::BoxError> = std::result::Result<T, E>;

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::{fs, io};
 
 use disruptor_cluster::replication::{copy_id, try_moved_aside};
-use disruptor_engine::{BoxError, Stream, files};
+use disruptor_engine::{Stream, files};
 
-use super::acceptance;
+use super::{Result, acceptance};
 use crate::cluster::Cluster;
 use crate::util::lock;
 
@@ -56,7 +56,7 @@ fn origin_of(log: &Path, id: u64) -> io::Result<String> {
 ///
 /// The caller must take the lock `Cluster::origins` before it reads `id`, and still hold it. Otherwise the
 /// log could become local meanwhile, and this would record an id that the log no longer has.
-pub(super) fn check_or_record_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool, BoxError> {
+pub(super) fn check_or_record_origin(log: &Stream, id: u64, outputs: &Stream) -> Result<bool> {
     let current = origin_of(log.directory(), id)?;
     let path = outputs.directory().join(ORIGIN);
     if !path.exists() {

@@ -14,10 +14,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use disruptor_engine::{BoxError, Sequence};
+use disruptor_engine::Sequence;
 use disruptor_journal::tools::{Gap, Patch, Salvage};
 use serde::{Deserialize, Serialize};
 
+use super::Result;
 use super::origin::may_be_copied;
 use crate::cluster::{Cluster, wire};
 use crate::services::outputs_name;
@@ -66,7 +67,7 @@ impl Cluster {
     ///
     /// The outputs pipeline must be closed, and the caller must hold the lock that serializes changes to
     /// pipelines.
-    pub(super) fn fill_outputs(&self, service: &str, damaged_file: &Path) -> Result<String, BoxError> {
+    pub(super) fn fill_outputs(&self, service: &str, damaged_file: &Path) -> Result<String> {
         self.pipelines.assert_changes_locked();
         let (salvage, gap) =
             self.find_outputs_gap(service, damaged_file).ok_or("the gap in its outputs has gone")?;

@@ -16,8 +16,8 @@ use std::{fs, thread};
 
 use disruptor_api::Definition;
 use disruptor_cluster::replication::move_aside;
-use disruptor_engine::BoxError;
 
+use super::Result;
 use crate::cluster::{Cluster, POLL_INTERVAL, one_line};
 use crate::pipeline::read_definition;
 use crate::pipelines::Hosted;
@@ -84,7 +84,7 @@ impl Repairer {
         outputs: Option<Arc<Hosted>>,
         damaged_file: &Path,
         cure: Cure,
-    ) -> Result<(), BoxError> {
+    ) -> Result {
         let name = outputs_name(&self.host.name);
         tracing::debug!(pipeline = name, ?cure, "repairing damaged outputs");
         let change_lock = cluster.pipelines.lock_changes();
@@ -114,12 +114,7 @@ impl Repairer {
     /// Replaces the stream of a service's outputs with an empty one. The old stream is moved aside (renamed),
     /// and is removed only if it has no events. The new stream is filled later, from another server and by
     /// replaying the service's log. `reason` appears in the message for the operator.
-    pub(super) fn replace(
-        &mut self,
-        cluster: &Cluster,
-        outputs: Arc<Hosted>,
-        reason: &str,
-    ) -> Result<(), BoxError> {
+    pub(super) fn replace(&mut self, cluster: &Cluster, outputs: Arc<Hosted>, reason: &str) -> Result {
         let change_lock = cluster.pipelines.lock_changes();
         let name = outputs_name(&self.host.name);
         tracing::debug!(pipeline = name, reason, "replacing the outputs");
@@ -163,7 +158,7 @@ impl Repairer {
     ///
     /// Returns false, and closes nothing, if `outputs` is no longer the open pipeline of that name. That
     /// happens if the pipeline was reopened with a new definition, or if the server has stopped.
-    fn close_if_current(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result<bool, BoxError> {
+    fn close_if_current(&mut self, cluster: &Cluster, outputs: Arc<Hosted>) -> Result<bool> {
         assert!(!self.has_closed_outputs(), "each turn reopens the outputs before it may close them again");
         let definition = outputs.pipeline.spec().clone();
         let weak_outputs = Arc::downgrade(&outputs);
@@ -182,7 +177,7 @@ impl Repairer {
     /// definition for `reopen`, and stops the service from using the outputs.
     ///
     /// Returns whether the repair can go ahead. It can't if another thread has opened the pipeline meanwhile.
-    fn prepare_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<bool, BoxError> {
+    fn prepare_unopened(&mut self, cluster: &Cluster, name: &str) -> Result<bool> {
         if cluster.pipelines.get(name).is_some() {
             return Ok(false);
         }
@@ -199,7 +194,7 @@ impl Repairer {
 
     /// Opens the outputs again, if a repair has closed them. After an error they still count as closed, so
     /// the next call tries again.
-    pub(super) fn reopen(&mut self, cluster: &Cluster) -> Result<(), BoxError> {
+    pub(super) fn reopen(&mut self, cluster: &Cluster) -> Result {
         if let Some(definition) = &self.closed_definition {
             let _change_lock = cluster.pipelines.lock_changes();
             // There is nothing to open if the server is stopping, or if another thread has opened them.

@@ -13,10 +13,11 @@
 use std::sync::Mutex;
 
 use disruptor_engine::replica::{Mirror, Progress, SavedState};
-use disruptor_engine::{BoxError, Error, Sequence, Stream};
+use disruptor_engine::{Error, Sequence, Stream};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::Result;
 use crate::pipeline::Pipeline;
 use crate::util::lock;
 
@@ -35,7 +36,7 @@ const GROUPS_NOTE: &str = "outputs-groups";
 
 /// Copies the state of the consumer groups that read a service's `outputs` to the service's `log`, which
 /// replicates it. Writes only if the state has changed. Fails unless this server leads the service.
-pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result<(), BoxError> {
+pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result {
     // Several threads call this. Without the lock, a slow thread could overwrite a newer state with the older
     // state that it has read.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
@@ -63,7 +64,7 @@ pub(in crate::cluster) fn remove_progress_notes(log: &Stream) -> Result<(), Erro
     Ok(())
 }
 
-fn load_groups(log: &Stream) -> Result<Vec<SavedState>, BoxError> {
+fn load_groups(log: &Stream) -> Result<Vec<SavedState>> {
     let groups: Vec<StoredState> = load(log, GROUPS_NOTE)?;
     Ok(groups.into_iter().map(|(consumer, next, bytes)| SavedState { consumer, next, bytes }).collect())
 }
@@ -82,7 +83,7 @@ pub(super) struct StageProgress {
 impl StageProgress {
     /// Copies the positions and the saved states of the stages that read `outputs` to the service's `log`,
     /// which replicates them. Each of the two lists is written only if it has changed.
-    pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result<(), BoxError> {
+    pub(super) fn export(&mut self, log: &Stream, outputs: &Stream) -> Result {
         let mirror = Mirror::new(outputs);
         // If `save_count` is the same as at the last export, no state has been saved or removed since.
         let save_count = mirror.saves();
@@ -101,12 +102,7 @@ impl StageProgress {
 
     /// Copies the leader's stage positions, saved states and consumer groups from `log` to this server's
     /// `outputs`. `stages` names this server's stages, which must not be running.
-    pub(super) fn import(
-        &mut self,
-        log: &Stream,
-        outputs: &Stream,
-        stages: &[String],
-    ) -> Result<(), BoxError> {
+    pub(super) fn import(&mut self, log: &Stream, outputs: &Stream, stages: &[String]) -> Result {
         let mirror = Mirror::new(outputs);
         let states: Vec<StoredState> = load(log, STATES_NOTE)?;
         let progress: Vec<StoredProgress> = load(log, PROGRESS_NOTE)?;
@@ -132,7 +128,7 @@ impl StageProgress {
 
     /// Replaces the consumer groups of this server's outputs (`mirror`) with the groups that the leader has
     /// stored in `log`. Does nothing if no leader has stored any yet.
-    fn import_groups(&mut self, log: &Stream, mirror: &Mirror) -> Result<(), BoxError> {
+    fn import_groups(&mut self, log: &Stream, mirror: &Mirror) -> Result {
         if log.note(GROUPS_NOTE)?.is_none() {
             // The service has only just become replicated, so its groups exist only on this server.
             return Ok(());
@@ -173,7 +169,7 @@ fn save_if_changed<T: Serialize + PartialEq>(
     note: &str,
     last: &mut Vec<T>,
     new: Vec<T>,
-) -> Result<(), BoxError> {
+) -> Result {
     if new != *last {
         log.save_note(note, &postcard::serialize_with_flavor(&new, vec![FORMAT])?)?;
         *last = new;
@@ -182,7 +178,7 @@ fn save_if_changed<T: Serialize + PartialEq>(
 }
 
 /// Returns the list in a note of the log, or an empty list if there is no such note.
-fn load<T: DeserializeOwned>(log: &Stream, note: &str) -> Result<Vec<T>, BoxError> {
+fn load<T: DeserializeOwned>(log: &Stream, note: &str) -> Result<Vec<T>> {
     match log.note(note)?.as_deref() {
         None => Ok(Vec::new()),
         Some([FORMAT, list @ ..]) => Ok(postcard::from_bytes(list)?),
