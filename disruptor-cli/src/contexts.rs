@@ -9,7 +9,7 @@ use disruptor_engine::files;
 use serde::{Deserialize, Serialize};
 
 use crate::arguments::Shared;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 
 /// The URL that is used when nothing selects a server.
 const DEFAULT_URL: &str = "http://127.0.0.1:8080";
@@ -53,7 +53,7 @@ pub(crate) fn path() -> Result<PathBuf> {
     let folder = |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|folder| folder.is_absolute());
     let configuration = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")));
     let configuration = configuration.ok_or_else(|| {
-        CommandError::new(Code::Failed, "$HOME isn't set, so contexts can't be stored")
+        CommandError::failed("$HOME isn't set, so contexts can't be stored")
             .help("set HOME or XDG_CONFIG_HOME, or use `--url` and `--token`")
     })?;
     Ok(configuration.join("disruptor/contexts.json"))
@@ -93,8 +93,7 @@ impl Contexts {
             fs::create_dir_all(folder)?;
             files::replace_with_mode(path, &serde_json::to_vec_pretty(self)?, 0o600)
         };
-        let failed =
-            |error| CommandError::new(Code::Failed, format!("cannot write {}: {error}", path.display()));
+        let failed = |error| CommandError::failed(format!("cannot write {}: {error}", path.display()));
         write().map_err(failed)
     }
 

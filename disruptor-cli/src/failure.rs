@@ -47,6 +47,10 @@ impl CommandError {
         Self { text: text.into(), help: None, code, stored: 0, problems: vec![], is_broken_pipe: false }
     }
 
+    pub(crate) fn failed(text: impl Into<String>) -> Self {
+        Self::new(Code::Failed, text)
+    }
+
     pub(crate) fn usage(text: impl Into<String>) -> Self {
         Self::new(Code::Usage, text)
     }
@@ -112,7 +116,7 @@ impl CommandError {
 impl From<io::Error> for CommandError {
     fn from(error: io::Error) -> Self {
         let is_broken_pipe = error.kind() == io::ErrorKind::BrokenPipe;
-        Self { is_broken_pipe, ..Self::new(Code::Failed, format!("cannot write the output: {error}")) }
+        Self { is_broken_pipe, ..Self::failed(format!("cannot write the output: {error}")) }
     }
 }
 

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{count, plain, show};
 
 /// How long a backup or a restore waits for a restart or a failover.
@@ -114,7 +114,7 @@ fn row(pipeline: &BackedUpPipeline) -> Value {
 }
 
 fn print_error(pipeline: &str, error: &Error) {
-    let failure = CommandError::new(Code::Failed, plain(&format!("pipeline `{pipeline}`: {}", error.text())));
+    let failure = CommandError::failed(plain(&format!("pipeline `{pipeline}`: {}", error.text())));
     error.help().into_iter().fold(failure, |failure, help| failure.help(plain(help))).print();
 }
 
@@ -146,9 +146,7 @@ impl Take {
                 count(names.len() as u64, "pipeline"),
                 names.join(", ")
             );
-            return Err(
-                CommandError::new(Code::Failed, text).help("fix the errors above, and take the backup again")
-            );
+            return Err(CommandError::failed(text).help("fix the errors above, and take the backup again"));
         }
         anstream::eprintln!(
             "backup {number} is complete: {}, {bytes} new bytes",
@@ -201,11 +199,9 @@ impl Restore {
         let backup = self.selection.open()?;
         let selected = backup.select(&self.selection.pipelines)?;
         if selected.is_empty() {
-            return Err(CommandError::new(
-                Code::Failed,
-                format!("backup {} has no pipelines", backup.number()),
-            )
-            .help("find an earlier backup with `disruptor backup --list DIRECTORY`, and pass `--backup`"));
+            return Err(CommandError::failed(format!("backup {} has no pipelines", backup.number())).help(
+                "find an earlier backup with `disruptor backup --list DIRECTORY`, and pass `--backup`",
+            ));
         }
         let names = match &self.data {
             Some(data) => self.to_directory(&backup, &selected, data)?,
@@ -260,7 +256,7 @@ impl Restore {
         selected: &[&BackedUpPipeline],
         data: &Path,
     ) -> Result<Vec<String>> {
-        let failed = |error: disruptor_server::Error| CommandError::new(Code::Failed, error.to_string());
+        let failed = |error: disruptor_server::Error| CommandError::failed(error.to_string());
         let directory = DataDirectory::lock(data).map_err(failed)?.stopped(self.stopped);
         let (existing, new): (Vec<&BackedUpPipeline>, _) =
             selected.iter().partition(|it| directory.has(it.name()));
@@ -303,10 +299,10 @@ impl Verify {
         let (number, damaged) = (backup.number(), selected.len() - rows.len());
         let shown = show(shared.output, &rows.into(), COLUMNS);
         if damaged > 0 {
-            return Err(CommandError::new(
-                Code::Failed,
-                format!("backup {number} can't restore {}", count(damaged as u64, "pipeline")),
-            ));
+            return Err(CommandError::failed(format!(
+                "backup {number} can't restore {}",
+                count(damaged as u64, "pipeline")
+            )));
         }
         anstream::eprintln!("backup {number} is intact: {}", count(selected.len() as u64, "pipeline"));
         shown

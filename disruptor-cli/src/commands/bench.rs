@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{Format, duration, short, show};
 
 const FIELDS: &[&str] =
@@ -98,9 +98,7 @@ impl Bench {
             times.extend(result?);
         }
         if times.is_empty() {
-            return Err(
-                CommandError::new(Code::Failed, "no request completed in time").help("measure for longer")
-            );
+            return Err(CommandError::failed("no request completed in time").help("measure for longer"));
         }
         Ok((times, seconds))
     }

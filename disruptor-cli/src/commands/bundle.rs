@@ -16,7 +16,7 @@ use super::{config, doctor};
 use crate::arguments::Shared;
 use crate::client::{self, Client};
 use crate::contexts::Target;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::show;
 
 /// The maximum number of bytes from the end of the log that are included in the bundle.
@@ -52,7 +52,7 @@ struct Part {
 }
 
 fn pretty(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec_pretty(value).map_err(|error| CommandError::new(Code::Failed, error.to_string()))
+    serde_json::to_vec_pretty(value).map_err(|error| CommandError::failed(error.to_string()))
 }
 
 /// Masks the texts of errors and alerts, which can quote an event, and a definition's examples.
@@ -78,8 +78,7 @@ impl Bundle {
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let default = || PathBuf::from(format!("disruptor-support-{}.tar.gz", time.replace(':', "")));
         let path = self.file.clone().unwrap_or_else(default);
-        let failed =
-            |error| CommandError::new(Code::Failed, format!("cannot write {}: {error}", path.display()));
+        let failed = |error| CommandError::failed(format!("cannot write {}: {error}", path.display()));
         let file = File::create_new(&path).map_err(failed)?;
         let client = client::connect(shared)?;
         let parts = self.parts(&client, &Target::of(shared)?, &time);
@@ -159,7 +158,7 @@ impl Bundle {
 
 /// A configuration's errors quote its values, and a program's arguments may be secret.
 fn masked_settings(file: &Path) -> Result<Vec<u8>> {
-    let invalid = |_| CommandError::new(Code::Failed, "it is invalid: run `disruptor config validate`");
+    let invalid = |_| CommandError::failed("it is invalid: run `disruptor config validate`");
     let mut all = config::settings(file).map_err(invalid)?;
     for (_, value, _) in all.iter_mut().filter(|(name, ..)| name.starts_with("allow.programs")) {
         *value = Secret::HIDDEN.into();

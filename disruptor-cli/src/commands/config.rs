@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Shared;
 use crate::contexts::Target;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{Format, show, write_data};
 
 /// A configuration with the common settings.
@@ -132,7 +132,7 @@ fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>> {
 
 fn token(shared: &Shared, name: String, role: Role, pipelines: &[String]) -> Result {
     let made = Token::generate(name, role);
-    let (secret, entry) = made.map_err(|error| CommandError::new(Code::Failed, error.to_string()))?;
+    let (secret, entry) = made.map_err(|error| CommandError::failed(error.to_string()))?;
     if !pipelines.is_empty() {
         Server::builder().scoped_token(entry.clone(), pipelines).check()?;
     }

@@ -143,7 +143,7 @@ impl Login {
 
 /// Reads a token without echoing it.
 fn ask(url: &str) -> Result<String> {
-    let failed = |error| CommandError::new(Code::Failed, format!("cannot read the token: {error}"));
+    let failed = |error| CommandError::failed(format!("cannot read the token: {error}"));
     let token = if io::stdin().is_terminal() {
         rpassword::prompt_password(format!("Token for {url}: ")).map_err(failed)?
     } else {

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{Format, confirm, show, write_data};
 
 const FIELDS: &[&str] =
@@ -195,7 +195,7 @@ fn show_accepted(format: Format, report: &Accepted) -> Result {
         return Ok(());
     }
     let text = "the group has ignored every event: it is finished already, or no longer has this lease";
-    Err(CommandError::new(Code::Failed, text))
+    Err(CommandError::failed(text))
 }
 
 fn pull(group: &disruptor_client::Group, max: usize, wait: Duration, format: Format) -> Result {

@@ -8,7 +8,7 @@ use disruptor_engine::{Event, Sequence};
 use disruptor_journal::command::{Command, Settings};
 
 use crate::arguments::Shared;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{Format, YamlList, plain};
 
 /// Inspect, export and repair the files of a pipeline, without a server
@@ -40,12 +40,12 @@ impl Journal {
         match result.and_then(|is_whole| out.flush().map(|()| is_whole)) {
             Ok(true) => Ok(()),
             Ok(false) if is_question => {
-                Err(CommandError::new(Code::Failed, "nobody has agreed").help("answer `y`, or add `--yes`"))
+                Err(CommandError::failed("nobody has agreed").help("answer `y`, or add `--yes`"))
             }
-            Ok(false) => Err(CommandError::new(Code::Failed, "part of the journal is unreadable")
+            Ok(false) => Err(CommandError::failed("part of the journal is unreadable")
                 .help("`disruptor journal truncate DIRECTORY` moves the damaged tail to a separate file")),
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(error.into()),
-            Err(error) => Err(CommandError::new(Code::Failed, error.to_string())),
+            Err(error) => Err(CommandError::failed(error.to_string())),
         }
     }
 }

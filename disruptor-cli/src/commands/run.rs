@@ -12,7 +12,7 @@ use disruptor_server::Local;
 use disruptor_server::api::{InputState, StageDefinition};
 use disruptor_server::pipeline::{Pipeline, Reader};
 
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{count, plain};
 
 /// How often to check for new events and errors.
@@ -78,23 +78,19 @@ impl Run {
         }
         let events: u64 = local.pipelines().iter().map(|pipeline| pipeline.report().events).sum();
         if is_interrupted {
-            let failure =
-                CommandError::new(Code::Failed, format!("stopped after {}", count(events, "event")));
+            let failure = CommandError::failed(format!("stopped after {}", count(events, "event")));
             return Err(failure.help("with `--data DIR`, the next run resumes here"));
         }
         match dead {
             0 => Ok(()),
-            number => Err(CommandError::new(
-                Code::Failed,
-                format!("a stage dead-lettered {}", count(number, "event")),
-            )),
+            number => Err(CommandError::failed(format!("a stage dead-lettered {}", count(number, "event")))),
         }
     }
 }
 
 fn no_directory(error: io::Error) -> CommandError {
     let text = format!("cannot create a temporary directory: {error}");
-    CommandError::new(Code::Failed, text).help("choose another directory with `--data DIR`")
+    CommandError::failed(text).help("choose another directory with `--data DIR`")
 }
 
 /// Prints the errors that block a stage or an input. Each error is printed only once.
@@ -143,16 +139,14 @@ impl Printer {
         };
         let start = Start::At(pipeline.begin());
         let reader = stage.map(|stage| pipeline.reader(Some(stage), start)).transpose();
-        let reader = reader.map_err(|error| CommandError::new(Code::Failed, error.to_string()))?;
+        let reader = reader.map_err(|error| CommandError::failed(error.to_string()))?;
         Ok(Self { reader, out: BufWriter::new(io::stdout().lock()), is_terminal: io::stdout().is_terminal() })
     }
 
     /// Prints the events that have arrived.
     fn print(&mut self) -> Result {
         let Some(reader) = &mut self.reader else { return Ok(()) };
-        while let Some(event) =
-            reader.try_next().map_err(|error| CommandError::new(Code::Failed, error.to_string()))?
-        {
+        while let Some(event) = reader.try_next().map_err(|error| CommandError::failed(error.to_string()))? {
             if self.is_terminal {
                 writeln!(self.out, "{}", plain(&String::from_utf8_lossy(event.payload())))?;
             } else {
@@ -166,7 +160,7 @@ impl Printer {
 
 /// Prints the dead letters with their reasons, and returns their number.
 fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64> {
-    let failed = |error: &dyn std::fmt::Display| CommandError::new(Code::Failed, error.to_string());
+    let failed = |error: &dyn std::fmt::Display| CommandError::failed(error.to_string());
     let mut found = 0;
     for pipeline in pipelines {
         let count_of_run: u64 = pipeline.report().stages.iter().map(|stage| stage.failed).sum();

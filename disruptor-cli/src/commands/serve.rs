@@ -3,7 +3,7 @@
 use clap::Args;
 use disruptor_server::{Arguments, Builder, Error, Server};
 
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 
 /// Serve durable event streams over HTTP
 #[derive(Debug, Args)]
@@ -32,7 +32,7 @@ impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         match error {
             Error::Config(error) => error.into(),
-            error => Self::new(Code::Failed, error.to_string()),
+            error => Self::failed(error.to_string()),
         }
     }
 }

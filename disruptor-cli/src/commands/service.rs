@@ -11,7 +11,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{confirm, duration, plain, show, write_data};
 
 /// How long `snapshot` waits for a service that has no leader.
@@ -241,7 +241,7 @@ impl Service {
             anstream::eprintln!("warning: {}", plain(problem));
         }
         match status.failure.filter(|_| status.phase == ServicePhase::Failed) {
-            Some(it) => Err(CommandError::new(Code::Failed, plain(&it.reason)).help(plain(&it.help))),
+            Some(it) => Err(CommandError::failed(plain(&it.reason)).help(plain(&it.help))),
             None => Ok(()),
         }
     }

@@ -7,7 +7,7 @@ use clap::Args;
 use clap_complete::Shell;
 
 use super::Arguments;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 
 /// Print a completion script for a shell
 #[derive(Debug, Args)]
@@ -48,9 +48,8 @@ impl Man {
             clap_mangen::Man::new(Arguments::with_examples()).render(&mut page)?;
             return Ok(std::io::stdout().lock().write_all(&page)?);
         };
-        let failed = |error| {
-            CommandError::new(Code::Failed, format!("cannot write to {}: {error}", directory.display()))
-        };
+        let failed =
+            |error| CommandError::failed(format!("cannot write to {}: {error}", directory.display()));
         std::fs::create_dir_all(&directory).map_err(failed)?;
         clap_mangen::generate_to(Arguments::with_examples(), &directory).map_err(failed)?;
         anstream::eprintln!("wrote the pages to {}", directory.display());

@@ -9,7 +9,7 @@ use disruptor_server::pipeline::{Difference, ExampleResult};
 use serde_json::json;
 
 use crate::arguments::Shared;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{count, plain, write_data};
 
 /// Run the examples in a pipeline's definition as tests
@@ -33,9 +33,8 @@ pub(crate) struct Test {
 
 impl Test {
     pub(crate) fn run(self, shared: &Shared) -> Result {
-        let scratch = tempfile::tempdir().map_err(|error| {
-            CommandError::new(Code::Failed, format!("cannot create a temporary directory: {error}"))
-        })?;
+        let scratch = tempfile::tempdir()
+            .map_err(|error| CommandError::failed(format!("cannot create a temporary directory: {error}")))?;
         let pipelines = disruptor_server::try_file(&self.file, scratch.path())?;
         let results =
             || pipelines.iter().flat_map(|(name, results)| results.iter().map(move |it| (name, it)));
@@ -56,9 +55,7 @@ impl Test {
                 anstream::eprintln!("{} as expected", count(all, "example"));
                 Ok(())
             }
-            (all, wrong) => {
-                Err(CommandError::new(Code::Failed, format!("{wrong} of {} failed", count(all, "example"))))
-            }
+            (all, wrong) => Err(CommandError::failed(format!("{wrong} of {} failed", count(all, "example")))),
         }
     }
 }

@@ -44,7 +44,7 @@ fn status(agent: AgentStatus) -> api::AgentStatus {
 )]
 pub(super) async fn list_agents(State(app): State<Shared>) -> Response {
     let agents = app.observer.embedded().agents().into_iter();
-    json(StatusCode::OK, &agents.map(status).collect::<Vec<_>>())
+    json(&agents.map(status).collect::<Vec<_>>())
 }
 
 /// Restart an agent, keeping its state

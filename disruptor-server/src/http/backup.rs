@@ -30,7 +30,7 @@ use super::extract::{Count, Path, Query};
 use super::forward::Leader;
 use super::lookup::{find, find_as_leader};
 use super::manage::details_after_change;
-use super::problem::{ApiError, Result, json};
+use super::problem::{ApiError, Result, json, json_with_status};
 use crate::backup::export::{self, ChannelPause, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;
@@ -77,7 +77,7 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
         });
         build!(BackupSources { pipelines: pipelines.collect(), warnings })
     });
-    Ok(json(StatusCode::OK, &sources.await?))
+    Ok(json(&sources.await?))
 }
 
 /// Maps each pipeline's name to its targets: the pipelines in which it causes events, for example by
@@ -459,7 +459,7 @@ pub(super) async fn restore_pipeline(
     });
     let details = details_after_change(&app, &*restoring.await??);
     log(format_args!("pipeline `{pipeline}`: restored from a backup; its next sequence is {}", details.next));
-    Ok(json(StatusCode::CREATED, &details))
+    Ok(json_with_status(StatusCode::CREATED, &details))
 }
 
 /// Splits a request's body into records, and passes them to a new `Unpacker`, which writes the pipeline's

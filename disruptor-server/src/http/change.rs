@@ -79,7 +79,7 @@ pub(super) async fn change(
 ) -> Result<Response> {
     let job = move || change_definition(&app, &pipeline, &query, &access, (&headers, &body));
     let details = blocking(job).await??;
-    Ok(json(StatusCode::OK, &details))
+    Ok(json(&details))
 }
 
 /// Gives a pipeline the definition in `body`. Returns the pipeline's details, which also say whether the

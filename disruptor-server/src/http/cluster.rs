@@ -141,7 +141,7 @@ fn cluster(app: &App) -> Result<Arc<Cluster>> {
     ),
 )]
 pub(super) async fn show(State(app): State<Shared>, access: Access) -> Result<Response> {
-    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &*cluster(&app)?)))
+    Ok(json(&describe_cluster(&app, &access, &*cluster(&app)?)))
 }
 
 /// Make this server the leader of a pipeline
@@ -193,7 +193,7 @@ async fn run_command(
     let shared = Arc::clone(&cluster);
     let name = pipeline.clone();
     match blocking(move || command(&shared, &name)).await? {
-        Some(Ok(())) => Ok(json(StatusCode::OK, &describe_cluster(app, access, &cluster))),
+        Some(Ok(())) => Ok(json(&describe_cluster(app, access, &cluster))),
         Some(Err(error)) => Err(ApiError::later(error.to_string())),
         None => {
             let detail = format!("there is no replicated pipeline `{}`", pipeline.escape_debug());
@@ -209,7 +209,7 @@ async fn run_command(
     post,
     path = "/api/v1/cluster/join",
     tag = "cluster",
-    request_body(content = Seed),
+    request_body = Seed,
     responses((status = 200, description = "This server has joined the cluster", body = ClusterDetails)),
 )]
 pub(super) async fn join(
@@ -225,7 +225,7 @@ pub(super) async fn join(
     blocking(move || shared.join(&seed.seed, JOIN_TIMEOUT))
         .await?
         .map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
-    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
+    Ok(json(&describe_cluster(&app, &access, &cluster)))
 }
 
 /// Leave the cluster
@@ -245,7 +245,7 @@ pub(super) async fn leave(State(app): State<Shared>, access: Access) -> Result<R
         let detail = format!("these pipelines aren't handed over yet: {}", still_voting.join(", "));
         return Err(ApiError::later(detail).help("this server may still vote; restart it, and repeat this"));
     }
-    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
+    Ok(json(&describe_cluster(&app, &access, &cluster)))
 }
 
 /// Remove a server that is lost for good
@@ -270,7 +270,7 @@ pub(super) async fn remove_member(
         let detail = format!("the cluster has no voter `{}`", node.escape_debug());
         return Err(ApiError::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists the voters"));
     }
-    Ok(json(StatusCode::OK, &describe_cluster(&app, &access, &cluster)))
+    Ok(json(&describe_cluster(&app, &access, &cluster)))
 }
 
 /// Which servers a plan counts as lost.
@@ -320,7 +320,7 @@ pub(super) async fn plan_recovery(
             }));
         }
     }
-    Ok(json(StatusCode::OK, &shown))
+    Ok(json(&shown))
 }
 
 /// Whether a replica with this name holds the cluster's list of pipelines. The list is replicated like a
@@ -338,7 +338,7 @@ fn is_pipeline_list(name: &str) -> bool {
     post,
     path = "/api/v1/cluster/recover",
     tag = "cluster",
-    request_body(content = Option<LostServers>, content_type = "application/json"),
+    request_body = Option<LostServers>,
     responses((status = 200, description = "What was recovered", body = ClusterRecovery)),
 )]
 pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -> Result<Response> {
@@ -355,5 +355,5 @@ pub(super) async fn recover(State(app): State<Shared>, Payload(body): Payload) -
             recovery.pipelines.push(pipeline);
         }
     }
-    Ok(json(StatusCode::OK, &recovery))
+    Ok(json(&recovery))
 }

@@ -499,7 +499,7 @@ pub(super) async fn resend(
     let hosted = find_as_leader(&app, &pipeline)?;
     refuse_resend_in_replicated_service(&app, &hosted)?;
     let publish = move || RequestedLetter::find(&hosted, number)?.resend(&hosted, &body);
-    Ok(json(StatusCode::OK, &blocking(publish).await??))
+    Ok(json(&blocking(publish).await??))
 }
 
 /// Puts the data of a correction on one line. Fails if it isn't JSON.
@@ -561,7 +561,7 @@ pub(super) async fn retry(
         wait_for_replicated_notes(&hosted)
     };
     blocking(settle).await??;
-    Ok(json(StatusCode::OK, &response))
+    Ok(json(&response))
 }
 
 /// Makes a group deliver the event of the dead letter with this number again.

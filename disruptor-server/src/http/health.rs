@@ -17,7 +17,7 @@ use super::Shared;
 use super::access::Access;
 use super::extract::Path;
 use super::lookup::{find, is_replicated};
-use super::problem::{ApiError, Result, json};
+use super::problem::{ApiError, Result, json, json_with_status};
 use crate::observe::{CLUSTER, HttpMetrics};
 
 /// Check the health of the server and all its pipelines
@@ -103,7 +103,7 @@ pub(super) fn check_ready(app: &Shared) -> Result {
 
 fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response {
     let code = if problems.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    json(code, &build!(Health { healthy: problems.is_empty(), problems, status }))
+    json_with_status(code, &build!(Health { healthy: problems.is_empty(), problems, status }))
 }
 
 /// Check the health of a pipeline
@@ -166,7 +166,7 @@ fn state_and_problem(app: &Shared, name: &str) -> Result<(PipelineState, Option<
     responses((status = 200, description = "The version", body = Version)),
 )]
 pub(super) async fn version() -> Response {
-    json(StatusCode::OK, &build!(Version { version: env!("CARGO_PKG_VERSION").into(), api: "v1".into() }))
+    json(&build!(Version { version: env!("CARGO_PKG_VERSION").into(), api: "v1".into() }))
 }
 
 /// Show the metrics of the server and all pipelines

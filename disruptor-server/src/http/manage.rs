@@ -23,7 +23,7 @@ use super::extract::{Path, Payload, Query};
 use super::headers::media_type;
 use super::lookup::{find, find_as_leader};
 use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_service};
-use super::problem::{ApiError, Result, json};
+use super::problem::{ApiError, Result, json, json_with_status};
 use crate::app::App;
 use crate::auth::Role;
 use crate::observe::closed_status;
@@ -177,7 +177,7 @@ pub(super) async fn create(
             return Err(ApiError::new(StatusCode::CONFLICT, detail).code(Code::PipelineExists).help(help));
         }
     };
-    let mut response = json(status, &details_after_change(&app, &hosted));
+    let mut response = json_with_status(status, &details_after_change(&app, &hosted));
     if status == StatusCode::CREATED {
         let address = format!("/api/v1/disruptor/{}", hosted.pipeline.spec().name);
         response.headers_mut().insert(LOCATION, HeaderValue::try_from(address).expect("names are ASCII"));
@@ -210,7 +210,7 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
         }
     }
     let list: Vec<_> = by_name.into_values().map(|status| outages.mark_if_unavailable(status)).collect();
-    json(StatusCode::OK, &list)
+    json(&list)
 }
 
 /// Show a pipeline
@@ -234,7 +234,7 @@ pub(super) async fn get(
         disruptor_api::mask_urls(&mut details.definition);
     }
     details.status = app.outages().mark_if_unavailable(details.status);
-    Ok(json(StatusCode::OK, &details))
+    Ok(json(&details))
 }
 
 /// Delete a pipeline with its events
@@ -287,7 +287,7 @@ pub(super) async fn start(State(app): State<Shared>, Path(pipeline): Path<String
         wait_for_replicated_notes(&hosted)?;
         Ok::<_, ApiError>(hosted.pipeline.report())
     });
-    Ok(json(StatusCode::OK, &status.await??))
+    Ok(json(&status.await??))
 }
 
 /// Stop the stages of a pipeline
@@ -318,7 +318,7 @@ pub(super) async fn stop(State(app): State<Shared>, Path(pipeline): Path<String>
         Ok::<_, ApiError>((busy_stages, hosted.pipeline.report()))
     });
     let (busy_stages, status) = stopped.await??;
-    Ok(json(if busy_stages.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))
+    Ok(json_with_status(if busy_stages.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))
 }
 
 /// The format of a topology.
@@ -364,7 +364,7 @@ pub(super) async fn topology(
 ) -> Result<Response> {
     let topology = find(&app, &pipeline)?.pipeline.topology();
     Ok(match query.format.unwrap_or_default() {
-        TopologyFormat::Json => json(StatusCode::OK, &topology),
+        TopologyFormat::Json => json(&topology),
         TopologyFormat::Svg => {
             ([(CONTENT_TYPE, HeaderValue::from_static("image/svg+xml"))], topology.svg()).into_response()
         }
@@ -391,5 +391,5 @@ pub(super) async fn validate(
         );
     }
     let problems = read_definition(&app, &access, (&headers, &body), None).err().unwrap_or_default();
-    Ok(json(StatusCode::OK, &build!(Validity { valid: problems.is_empty(), problems })))
+    Ok(json(&build!(Validity { valid: problems.is_empty(), problems })))
 }

@@ -342,8 +342,12 @@ impl From<Error> for ApiError {
     }
 }
 
+pub(crate) fn json(value: &impl Serialize) -> Response {
+    json_with_status(StatusCode::OK, value)
+}
+
 /// A JSON response with a trailing newline, so that it looks right in a terminal.
-pub(crate) fn json(status: StatusCode, value: &impl Serialize) -> Response {
+pub(crate) fn json_with_status(status: StatusCode, value: &impl Serialize) -> Response {
     let mut text = Vec::with_capacity(256);
     if let Err(error) = serde_json::to_writer(&mut text, value) {
         return ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response();

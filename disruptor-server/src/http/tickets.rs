@@ -86,7 +86,7 @@ pub(super) async fn create_ticket(
         None => "unused".to_owned(),
     };
     let expires = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry)).to_string();
-    let response = json(StatusCode::OK, &build!(Ticket { ticket, expires }));
+    let response = json(&build!(Ticket { ticket, expires }));
     Ok(([(CACHE_CONTROL, "no-store")], response).into_response())
 }
 

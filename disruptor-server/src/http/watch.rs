@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{Alert, AlertOverrides, HealthStatus, Overview, PipelineHistory, ServerHistory, Span};
 use serde::Deserialize;
@@ -30,7 +29,7 @@ use crate::util::lock;
 pub(super) async fn alerts(State(app): State<Shared>, access: Access) -> Result<Response> {
     app.pipelines.wait_while_opening().await;
     let overview = evaluate(&app, &access, AlertOverrides::default()).await?;
-    Ok(json(StatusCode::OK, &overview.alerts))
+    Ok(json(&overview.alerts))
 }
 
 /// Show all pipelines with their alerts
@@ -55,7 +54,7 @@ pub(super) async fn overview(
     let role = if app.settings().tokens.is_empty() { None } else { Some(access.role().to_string()) };
     let mut overview = evaluate(&app, &access, overrides).await?;
     overview.role = role;
-    Ok(json(StatusCode::OK, &overview))
+    Ok(json(&overview))
 }
 
 /// Returns the overview that the caller may see.
@@ -139,7 +138,7 @@ pub(super) async fn history(
     let points = query.points()?;
     let mut history = lock(&app.observer.history).all(query.span.unwrap_or_default(), points);
     history.pipelines.retain(|pipeline| access.allows(&app, &pipeline.name));
-    Ok(json(StatusCode::OK, &history))
+    Ok(json(&history))
 }
 
 /// Show what a pipeline did in the last five minutes, hour or day
@@ -167,5 +166,5 @@ pub(super) async fn pipeline_history(
     let span = query.span.unwrap_or_default();
     let points = query.points()?;
     let history = lock(&app.observer.history).pipeline(&pipeline, span, points);
-    Ok(json(StatusCode::OK, &history))
+    Ok(json(&history))
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use disruptor_client::{Client, Definition};
 
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use layout::{Layout, NODES};
 use process::{Group, Process};
 
@@ -46,7 +46,7 @@ pub(crate) struct Demo {
 impl Demo {
     pub(super) fn run(self) -> Result {
         let unusable = |error: io::Error| {
-            CommandError::new(Code::Failed, format!("cannot use {}: {error}", self.data.display()))
+            CommandError::failed(format!("cannot use {}: {error}", self.data.display()))
                 .help("choose another directory with `--data`")
         };
         fs::create_dir_all(&self.data).map_err(unusable)?;
@@ -54,8 +54,8 @@ impl Demo {
         lock.try_lock().map_err(|_| unusable(io::Error::other("another demo is running there")))?;
         let layout = Layout::new(&self.data, self.port)?;
         let mut processes = layout.configure(self.program.as_deref()).map_err(unusable)?;
-        let group = Group::new()
-            .map_err(|error| CommandError::new(Code::Failed, format!("cannot start `sh`: {error}")))?;
+        let group =
+            Group::new().map_err(|error| CommandError::failed(format!("cannot start `sh`: {error}")))?;
         processes.iter_mut().try_for_each(|process| process.start(&group))?;
         for index in 0..processes.len() {
             self.wait_until_ready(&mut processes, index)?;
@@ -85,7 +85,7 @@ impl Demo {
         while let Err(failure) = self.check(&client) {
             if let Some(ended) = processes.iter_mut().find_map(|it| it.has_ended().then_some(it)) {
                 let help = format!("{} says why", ended.log.display());
-                return Err(CommandError::new(Code::Failed, format!("`{}` has ended", ended.name)).help(help));
+                return Err(CommandError::failed(format!("`{}` has ended", ended.name)).help(help));
             }
             if Instant::now() >= deadline {
                 return Err(failure);
@@ -115,6 +115,6 @@ impl Demo {
             None if cluster.members.len() < NODES.len() => "it hasn't heard from all servers".to_owned(),
             None => return Ok(()),
         };
-        Err(CommandError::new(Code::Failed, format!("`{}` isn't ready: {reason}", cluster.node)))
+        Err(CommandError::failed(format!("`{}` isn't ready: {reason}", cluster.node)))
     }
 }

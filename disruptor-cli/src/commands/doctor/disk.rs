@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::statfs;
 
 use super::Finding;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::duration;
 
 /// How long the disk is measured.
@@ -21,7 +21,7 @@ pub(super) fn inspect(data: &Path) -> Result<[Finding; 2]> {
     let directory = data.ancestors().find(|directory| directory.is_dir()).unwrap_or(Path::new("."));
     let failed = |error: &dyn std::fmt::Display| {
         let text = format!("cannot write to {}: {error}", directory.display());
-        CommandError::new(Code::Failed, text).help("specify the server's data directory with `--data`")
+        CommandError::failed(text).help("specify the server's data directory with `--data`")
     };
     let system = statfs(directory).map_err(|error| failed(&error))?;
     let free = system.f_bavail.saturating_mul(u64::try_from(system.f_bsize).unwrap_or(0));

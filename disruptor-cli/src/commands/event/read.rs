@@ -10,7 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::arguments::Shared;
 use crate::client;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{Format, plain, write_item};
 
 /// Print the events of a pipeline
@@ -154,7 +154,7 @@ impl Read {
         if format == Format::Json && !self.data {
             return Ok(out.write_all(line)?);
         }
-        let wrong = |error| CommandError::new(Code::Failed, format!("cannot read event {sequence}: {error}"));
+        let wrong = |error| CommandError::failed(format!("cannot read event {sequence}: {error}"));
         if format == Format::Yaml && !self.data {
             let event: &RawValue = serde_json::from_slice(line).map_err(wrong)?;
             return write_item(out, format, &event);

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client::{self, Client};
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::{confirm, count, show};
 
 const FIELDS: &[&str] = &["name", "state", "events", "stages", "problem"];
@@ -179,7 +179,7 @@ impl Pipeline {
                     return Ok(());
                 }
                 let help = format!("`disruptor check {name}` names the cause");
-                Err(CommandError::new(Code::Failed, format!("`{name}` doesn't work")).help(help))
+                Err(CommandError::failed(format!("`{name}` doesn't work")).help(help))
             }
             Self::Metrics { name } => {
                 Ok(write!(std::io::stdout().lock(), "{}", client.pipeline(name).metrics()?)?)

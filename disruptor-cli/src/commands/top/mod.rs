@@ -16,7 +16,7 @@ use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client;
 use crate::contexts::Target;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 use crate::output::show;
 use view::View;
 
@@ -84,7 +84,7 @@ impl Top {
         });
         let view = View::new(&Target::of(shared)?.url.value);
         let terminal = ratatui::try_init().map_err(|error| {
-            CommandError::new(Code::Failed, format!("cannot use this terminal: {error}")).help("try `--once`")
+            CommandError::failed(format!("cannot use this terminal: {error}")).help("try `--once`")
         })?;
         let result = watch(terminal, &samples, view);
         ratatui::restore();

@@ -18,7 +18,7 @@ use super::blocking::{NOTES_TIMEOUT, blocking};
 use super::extract::{Path, Payload};
 use super::lookup::{MAX_LISTED_NAMES, check_stage, find, find_as_leader};
 use super::object::parse;
-use super::problem::{ApiError, Result, json};
+use super::problem::{ApiError, Result, json, json_with_status};
 use crate::app::App;
 use crate::cluster::export_groups;
 use crate::pipeline::groups::{status, statuses};
@@ -157,7 +157,7 @@ pub(crate) async fn maintain(pipelines: Weak<Pipelines>) {
     put,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}",
     tag = "groups",
-    request_body(content = Option<GroupSettings>, content_type = "application/json"),
+    request_body = Option<GroupSettings>,
     responses(
         (status = 201, description = "The group was created", body = GroupStatus),
         (status = 200, description = "The group existed, and has these settings now", body = GroupStatus),
@@ -222,7 +222,7 @@ fn create_or_update(
         Ok(()) => {
             // For an existing group, `create_group` sets the options.
             let group = stream.create_group(name, options, start)?;
-            Ok(json(status_code, &status(group.info())))
+            Ok(json_with_status(status_code, &status(group.info())))
         }
         Err(forbidden) => {
             // Don't rely on the look-up above: another request may have created or changed the group since.
@@ -231,7 +231,7 @@ fn create_or_update(
                 let help = "the group exists with other settings: send its settings, or use an admin token";
                 return Err(forbidden.help(help));
             }
-            Ok(json(status_code, &status(info)))
+            Ok(json_with_status(status_code, &status(info)))
         }
     }
 }
@@ -245,7 +245,7 @@ fn create_or_update(
 )]
 pub(super) async fn list_groups(State(app): State<Shared>, Path(pipeline): Path<String>) -> Result<Response> {
     let groups = statuses(find(&app, &pipeline)?.pipeline.stream());
-    Ok(json(StatusCode::OK, &build!(GroupList { groups })))
+    Ok(json(&build!(GroupList { groups })))
 }
 
 /// Show a consumer group
@@ -257,7 +257,7 @@ pub(super) async fn list_groups(State(app): State<Shared>, Path(pipeline): Path<
 )]
 pub(super) async fn get_group(State(app): State<Shared>, Path(names): Path<Names>) -> Result<Response> {
     let group = find_group(find(&app, &names.pipeline)?.pipeline.stream(), &names.group)?;
-    Ok(json(StatusCode::OK, &status(group.info())))
+    Ok(json(&status(group.info())))
 }
 
 /// Delete a consumer group
@@ -285,7 +285,7 @@ pub(super) async fn delete_group(State(app): State<Shared>, Path(names): Path<Na
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/rewind",
     tag = "groups",
-    request_body(content = Rewind, content_type = "application/json"),
+    request_body = Rewind,
     responses((status = 200, description = "The group at its new position", body = GroupStatus)),
 )]
 pub(super) async fn rewind_group(
@@ -302,7 +302,7 @@ pub(super) async fn rewind_group(
         let stream = hosted.pipeline.stream();
         let group = find_group(stream, &names.group)?;
         group.rewind(start_in_stream(stream, start)?)?;
-        Ok(json(StatusCode::OK, &status(group.info())))
+        Ok(json(&status(group.info())))
     };
     change_and_replicate(&app, hosted, rewind).await
 }

@@ -1,7 +1,6 @@
 //! What workers report about the events that they have pulled.
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{Accepted, Ack, Extension, Nack, Rejection, build};
 use disruptor_engine::{Group, GroupError, Sequence};
@@ -30,7 +29,7 @@ async fn report(
     let count = sequences.len();
     let group = find_group(hosted.pipeline.stream(), &names.group)?;
     let ignored = change_and_replicate(app, hosted, move |_| Ok(apply(&group, &sequences)?)).await?;
-    Ok(json(StatusCode::OK, &build!(Accepted { accepted: (count - ignored.len()) as u64, ignored })))
+    Ok(json(&build!(Accepted { accepted: (count - ignored.len()) as u64, ignored })))
 }
 
 /// Acknowledge events
@@ -40,7 +39,7 @@ async fn report(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/ack",
     tag = "groups",
-    request_body(content = Ack, content_type = "application/json"),
+    request_body = Ack,
     responses((status = 200, description = "The change is durable", body = Accepted)),
 )]
 pub(in crate::http) async fn ack_events(
@@ -57,7 +56,7 @@ pub(in crate::http) async fn ack_events(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/extend",
     tag = "groups",
-    request_body(content = Extension, content_type = "application/json"),
+    request_body = Extension,
     responses((status = 200, description = "The change is durable", body = Accepted)),
 )]
 pub(in crate::http) async fn extend_events(
@@ -78,7 +77,7 @@ pub(in crate::http) async fn extend_events(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/nack",
     tag = "groups",
-    request_body(content = Nack, content_type = "application/json"),
+    request_body = Nack,
     responses((status = 200, description = "The change is durable", body = Accepted)),
 )]
 pub(in crate::http) async fn nack_events(
@@ -100,7 +99,7 @@ pub(in crate::http) async fn nack_events(
     post,
     path = "/api/v1/disruptor/{pipeline}/groups/{group}/reject",
     tag = "groups",
-    request_body(content = Rejection, content_type = "application/json"),
+    request_body = Rejection,
     responses((status = 200, description = "The change is durable", body = Accepted)),
 )]
 pub(in crate::http) async fn reject_events(

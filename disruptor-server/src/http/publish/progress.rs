@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{Code, Published, build};
 use disruptor_engine::{CommitError, Receipt};
@@ -95,7 +94,7 @@ fn explain_failed_commit(error: CommitError, is_replicated: bool, is_idempotent:
 
 /// Returns the response to a request whose events are committed.
 pub(super) fn acknowledge(hosted: &Hosted, published: &Published) -> Response {
-    let mut response = json(StatusCode::OK, published);
+    let mut response = json(published);
     let (name, tag) = LastEvent::of(hosted, published.sequence).to_tag();
     response.headers_mut().insert(name, tag);
     response

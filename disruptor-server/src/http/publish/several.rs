@@ -92,7 +92,7 @@ pub(in crate::http) async fn publish_to_several(
         let (pipeline, published) = result.map_err(|failure| failure.add_stored_events(stored.events))?;
         stored.add(pipeline, published);
     }
-    Ok(json(StatusCode::OK, &stored.by_pipeline))
+    Ok(json(&stored.by_pipeline))
 }
 
 /// Decodes the events that `body` has for each pipeline. Returns the pipelines to which this server

@@ -1,7 +1,6 @@
 //! Serves a service's contract.
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
 
 use crate::http::Shared;
@@ -25,5 +24,5 @@ pub(in crate::http) async fn service_contract(
 ) -> Result<Response> {
     let service = service_of(&*find(&app, &pipeline)?)?;
     let version = service.backend.status().build_version;
-    Ok(json(StatusCode::OK, &service.backend.client_schemas().openapi(&service.name, version)))
+    Ok(json(&service.backend.client_schemas().openapi(&service.name, version)))
 }

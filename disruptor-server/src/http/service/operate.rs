@@ -35,7 +35,7 @@ pub(in crate::http) async fn service_status(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response> {
-    Ok(json(StatusCode::OK, &service_of(&*find(&app, &pipeline)?)?.status()))
+    Ok(json(&service_of(&*find(&app, &pipeline)?)?.status()))
 }
 
 /// Skip the input at which a service has failed
@@ -158,7 +158,7 @@ async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response> 
     run_action(app, &service, action).await?;
     log(format_args!("service `{}`: an operator {done}", service.name));
     let status = status_after_recovery(app, &service, is_snapshot).await;
-    Ok(json(StatusCode::OK, &status))
+    Ok(json(&status))
 }
 
 /// Runs the action on a thread that may block.

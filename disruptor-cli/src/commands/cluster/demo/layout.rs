@@ -8,7 +8,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::process::Process;
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 
 pub(super) const NODES: [&str; 3] = ["a", "b", "c"];
 
@@ -46,7 +46,7 @@ impl<'a> Layout<'a> {
                 io::Result::Ok(Ports { http: take(http)?, peer })
             };
             choose().map_err(|error| {
-                CommandError::new(Code::Failed, format!("cannot listen on port {http}: {error}"))
+                CommandError::failed(format!("cannot listen on port {http}: {error}"))
                     .help("choose other ports with `--port`")
             })
         };

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::failure::{Code, CommandError, Result};
+use crate::failure::{CommandError, Result};
 
 /// The delay before a process that has exited is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(10);
@@ -61,7 +61,7 @@ impl Process {
     pub(super) fn start(&mut self, group: &Group) -> Result {
         let child = self.command.process_group(group.0.id() as i32).spawn().map_err(|error| {
             let text = format!("cannot start {}: {error}", self.command.get_program().display());
-            let failure = CommandError::new(Code::Failed, text);
+            let failure = CommandError::failed(text);
             match error.kind() {
                 ErrorKind::NotFound => failure.help("build the service, and pass its path to `--program`"),
                 _ => failure,
