@@ -11,11 +11,13 @@ use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
 use disruptor_service::__private::{Hello, RenewLease, WriteJson};
 use disruptor_service::{
-    CallError, Caller, Channels, Error, Failure, FailureKind, Isolation, Phase, StageInfo, Status,
+    CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Phase, StageInfo,
+    Status,
 };
 use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;
 
+use super::Served;
 use super::answers::{Answers, Payer};
 use super::calls::Calls;
 use super::contract::ClientSchemas;
@@ -53,11 +55,23 @@ pub(crate) enum Action {
     ResumeChannel(String),
 }
 
-/// A [`Served`](crate::Served) service with its types erased. Most methods forward to the
-/// [`Service`](disruptor_service::Service).
-pub(crate) trait Backend: fmt::Debug + Send + Sync {
-    fn topology(&self) -> &'static Topology;
-    fn stage_infos(&self) -> &'static [StageInfo];
+/// Declares [`Forwarded`], and implements each method by calling its namesake.
+macro_rules! forwarded {
+    ($($(#[$doc:meta])* fn $name:ident(&self $(, $argument:ident: $type:ty)*) $(-> $result:ty)?;)*) => {
+        /// The methods of [`Service`](disruptor_service::Service) that a [`Backend`] has unchanged.
+        pub(crate) trait Forwarded {
+            $($(#[$doc])* fn $name(&self $(, $argument: $type)*) $(-> $result)?;)*
+        }
+
+        impl<D: Declaration> Forwarded for Served<D> {
+            $(fn $name(&self $(, $argument: $type)*) $(-> $result)? {
+                self.service.$name($($argument),*)
+            })*
+        }
+    };
+}
+
+forwarded! {
     fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error>;
     fn isolate(&self, isolation: Arc<dyn Isolation>);
     fn require_lease(&self, renew: Option<RenewLease>);
@@ -68,11 +82,31 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn may_lead(&self) -> bool;
     fn lead(&self);
     fn detach(&self);
-    /// Answers the calls in flight, and writes a snapshot.
-    fn stop(&self);
     fn phase(&self) -> (Phase, Option<FailureKind>);
     fn status(&self) -> Status;
     fn monitor(&self) -> Option<Monitor>;
+    /// Stops the grace periods of the sessions, because their clients can't connect any more.
+    fn hold_sessions(&self);
+    /// Makes blocking requests wait for the service's first start, instead of failing.
+    fn expect_start(&self);
+    /// Handles a request of a channel from a service on another server, and returns the response. It blocks
+    /// for a few seconds at most.
+    fn receive(&self, request: &[u8]) -> Vec<u8>;
+    /// Returns the names of the services to which this one sends messages.
+    fn receivers(&self) -> Vec<String>;
+    /// Pauses the channels for a backup.
+    fn hold_channels(&self, log: &Stream);
+    /// Ends the pause of `hold_channels`. Returns true if no entry of a channel has entered the log within
+    /// the sequences `held`.
+    fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure>;
+}
+
+/// A [`Served`] service with its types erased.
+pub(crate) trait Backend: Forwarded + fmt::Debug + Send + Sync {
+    fn topology(&self) -> &'static Topology;
+    fn stage_infos(&self) -> &'static [StageInfo];
+    /// Answers the calls in flight, and writes a snapshot.
+    fn stop(&self);
     /// Replays the log in this directory, and prints the result.
     fn replay(&self, log: PathBuf, outputs: PathBuf, state_at: Option<Sequence>) -> ExitCode;
     /// Blocks until the action is complete.
@@ -91,26 +125,12 @@ pub(crate) trait Backend: fmt::Debug + Send + Sync {
     fn connect(&self, hello: Hello) -> Connecting<'_>;
     /// Returns the `types` of a welcome.
     fn call_types(&self) -> &[u8];
-    /// Stops the grace periods of the sessions, because their clients can't connect any more.
-    fn hold_sessions(&self);
     /// Returns the schemas of the types that clients see.
     fn client_schemas(&self) -> ClientSchemas;
     /// Returns the function that writes an output event as JSON, if the service's contract has one.
     fn output_as_json(&self) -> Option<WriteJson>;
-    /// Makes blocking requests wait for the service's first start, instead of failing.
-    fn expect_start(&self);
     /// Adds the service to `channels` under this name, so that it can exchange messages with the others.
     fn add_to(&self, channels: Channels, name: &str) -> Channels;
-    /// Handles a request of a channel from a service on another server, and returns the response. It blocks
-    /// for a few seconds at most.
-    fn receive(&self, request: &[u8]) -> Vec<u8>;
-    /// Returns the names of the services to which this one sends messages.
-    fn receivers(&self) -> Vec<String>;
-    /// Pauses the channels for a backup.
-    fn hold_channels(&self, log: &Stream);
-    /// Ends the pause of `hold_channels`. Returns true if no entry of a channel has entered the log within
-    /// the sequences `held`.
-    fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure>;
     /// Returns a future for the service's next progress. Call this before the attempt that may have to be
     /// repeated.
     fn changed(&self) -> Changed;

@@ -1,18 +1,16 @@
 //! A service with the conversions between HTTP bodies and its own types.
 
 use std::any::TypeId;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Instant;
 
-use disruptor_engine::{Stream, WaitStrategy};
-use disruptor_runtime::{Monitor, Sequence};
-use disruptor_service::__private::{Body, Hello, RenewLease, WriteJson};
+use disruptor_runtime::Sequence;
+use disruptor_service::__private::{Body, Hello, WriteJson};
 use disruptor_service::{
-    Answer, BoxError, CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation,
-    Keeps, Phase, Request, Service, StageInfo, State, Status,
+    Answer, BoxError, CallError, Caller, Channels, Declaration, Error, Keeps, Request, Service, StageInfo,
+    State,
 };
 use disruptor_topology::Topology;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -89,7 +87,7 @@ struct AddedQuery<D: Declaration> {
 #[derive(derive_more::Debug)]
 #[must_use = "pass it to `Builder::service`"]
 pub struct Served<D: Declaration> {
-    service: Service<D>,
+    pub(super) service: Service<D>,
     #[debug(skip)]
     formats: Arc<Formats<D>>,
     /// The queries in the order in which they were added.
@@ -363,66 +361,14 @@ impl<D: Declaration> Backend for Served<D> {
         D::STAGES
     }
 
-    fn attach(&self, log: Stream, outputs: Stream) -> Result<(), Error> {
-        self.service.attach(log, outputs)
-    }
-
     fn replay(&self, log: PathBuf, outputs: PathBuf, state_at: Option<Sequence>) -> ExitCode {
         self.service.replay(log, outputs).print(state_at)
-    }
-
-    fn isolate(&self, isolation: Arc<dyn Isolation>) {
-        self.service.isolate(isolation);
-    }
-
-    fn require_lease(&self, renew: Option<RenewLease>) {
-        self.service.require_lease(renew);
-    }
-
-    fn place(&self, cores: Vec<usize>, wait: Option<WaitStrategy>) -> Result<(), Error> {
-        self.service.place(cores, wait)
-    }
-
-    fn set_voters(&self, own_name: &str, names: Vec<String>) {
-        self.service.set_voters(own_name, names);
-    }
-
-    fn unrecorded_build(&self, own_name: &str) -> Option<Vec<u8>> {
-        self.service.unrecorded_build(own_name)
-    }
-
-    fn note_build(&self, voter: &str, build: &[u8]) {
-        self.service.note_build(voter, build);
-    }
-
-    fn may_lead(&self) -> bool {
-        self.service.may_lead()
-    }
-
-    fn lead(&self) {
-        self.service.lead();
-    }
-
-    fn detach(&self) {
-        self.service.detach();
     }
 
     fn stop(&self) {
         // `stop` returns an error only if the service had already failed, and that failure was logged at the
         // time.
         let _ = self.service.stop();
-    }
-
-    fn phase(&self) -> (Phase, Option<FailureKind>) {
-        self.service.phase()
-    }
-
-    fn status(&self) -> Status {
-        self.service.status()
-    }
-
-    fn monitor(&self) -> Option<Monitor> {
-        self.service.monitor()
     }
 
     fn operate(&self, action: Action) -> Result<(), Error> {
@@ -493,36 +439,12 @@ impl<D: Declaration> Backend for Served<D> {
         })
     }
 
-    fn hold_sessions(&self) {
-        self.service.hold_sessions();
-    }
-
     fn output_as_json(&self) -> Option<WriteJson> {
         self.service.contract().output_as_json
     }
 
-    fn expect_start(&self) {
-        self.service.expect_start();
-    }
-
     fn add_to(&self, channels: Channels, name: &str) -> Channels {
         channels.service(name, &self.service)
-    }
-
-    fn receive(&self, request: &[u8]) -> Vec<u8> {
-        self.service.receive(request)
-    }
-
-    fn receivers(&self) -> Vec<String> {
-        self.service.receivers()
-    }
-
-    fn hold_channels(&self, log: &Stream) {
-        self.service.hold_channels(log);
-    }
-
-    fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure> {
-        self.service.release_channels(log, held)
     }
 
     fn client_schemas(&self) -> ClientSchemas {
