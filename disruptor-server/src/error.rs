@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use disruptor_engine::config::ConfigError;
 
+pub(crate) type Result<T = (), E = Error> = std::result::Result<T, E>;
+
 /// Why a server can't start, reload or stop.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

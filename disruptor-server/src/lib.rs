@@ -56,6 +56,7 @@ pub use config::translate_badbatch;
 pub use config::{ConfigSetting, config_schema, config_settings};
 pub use disruptor_api as api;
 pub use error::Error;
+use error::Result;
 pub use http::openapi;
 #[doc(hidden)]
 pub use init::act_as_init;

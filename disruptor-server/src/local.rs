@@ -9,9 +9,9 @@ use disruptor_api::{Definition, InputDefinition, InputState, Retention, StdinInp
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::Error;
 use crate::config::Config;
 use crate::pipeline::{ExampleResult, Pipeline, StageKinds, run_examples};
+use crate::{Error, Result};
 
 /// The default retention size. Events that stages still need are kept regardless.
 const DEFAULT_KEEP_BYTES: u64 = 1 << 30;
@@ -35,7 +35,7 @@ impl Local {
     ///
     /// # Errors
     /// Returns an [`Error`] if the file is invalid, or if a pipeline can't start.
-    pub fn start(file: &Path, data: &Path) -> Result<Self, Error> {
+    pub fn start(file: &Path, data: &Path) -> Result<Self> {
         let mut kinds = StageKinds::default().for_run_command();
         let mut definitions = Config::open_any(file, &mut kinds)?.pipelines;
         read_stdin_by_default(&mut definitions);
@@ -95,11 +95,7 @@ fn read_stdin_by_default(definitions: &mut [Definition]) {
 
 /// Starts the pipelines, and returns them in the order of starting. A pipeline starts only after its
 /// *targets*, the pipelines to which it publishes.
-fn start_pipelines(
-    mut waiting: Vec<Definition>,
-    data: &Path,
-    kinds: &StageKinds,
-) -> Result<Vec<Pipeline>, Error> {
+fn start_pipelines(mut waiting: Vec<Definition>, data: &Path, kinds: &StageKinds) -> Result<Vec<Pipeline>> {
     let mut pipelines = Vec::new();
     while !waiting.is_empty() {
         let have_targets_started = |definition: &Definition| !publishes_to_any(definition, &waiting);
@@ -141,7 +137,7 @@ fn watch_signals() -> std::io::Result<Arc<AtomicBool>> {
 ///
 /// # Errors
 /// Returns an [`Error`] if the file is invalid, or if an example can't run.
-pub fn try_file(file: &Path, directory: &Path) -> Result<Vec<(String, Vec<ExampleResult>)>, Error> {
+pub fn try_file(file: &Path, directory: &Path) -> Result<Vec<(String, Vec<ExampleResult>)>> {
     let mut kinds = StageKinds::default().dry_run();
     let config = Config::open_any(file, &mut kinds)?;
     let mut results = Vec::new();

@@ -21,7 +21,7 @@ use crate::pipelines::Opener;
 use crate::signals::{HangUps, Request, Signals};
 use crate::traces::Traces;
 use crate::util::log;
-use crate::{Error, init, memory, tls};
+use crate::{Error, Result, init, memory, tls};
 use configuration::read_config;
 use start::{create_pipelines, log_failures, with_default_consistency};
 
@@ -56,7 +56,7 @@ impl Builder {
     ///
     /// # Errors
     /// Returns an [`Error`] if a setting is invalid or the OS rejects it.
-    pub fn start(self) -> Result<Server, Error> {
+    pub fn start(self) -> Result<Server> {
         outside_runtime(|| Server::start(self))
     }
 
@@ -64,7 +64,7 @@ impl Builder {
     ///
     /// # Errors
     /// As [`start`](Self::start).
-    pub async fn start_async(self) -> Result<Server, Error> {
+    pub async fn start_async(self) -> Result<Server> {
         unblock(|| self.start()).await
     }
 
@@ -73,13 +73,13 @@ impl Builder {
     /// # Errors
     /// Fails for the same reasons as [`start`](Self::start), or with [`Error::Busy`] if the server doesn't
     /// stop in time.
-    pub fn run(self) -> Result<(), Error> {
+    pub fn run(self) -> Result {
         self.run_with(|_| ())
     }
 
     /// Starts the server, and runs it until SIGINT or SIGTERM. Calls `started` once no step of the start can
     /// fail any more.
-    pub(crate) fn run_with(self, started: impl FnOnce(&Server) + Send) -> Result<(), Error> {
+    pub(crate) fn run_with(self, started: impl FnOnce(&Server) + Send) -> Result {
         init::act_as_init();
         // Catch SIGHUP before the start, which can take seconds. The signal would otherwise end the process.
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
@@ -109,7 +109,7 @@ impl Server {
     ///
     /// # Errors
     /// Returns [`Error::Config`] if the name is invalid or belongs to an engine.
-    pub fn monitor(&self, name: impl Into<String>, monitor: Monitor) -> Result<(), Error> {
+    pub fn monitor(&self, name: impl Into<String>, monitor: Monitor) -> Result {
         Ok(self.running().app.observer.replace_monitor(name.into(), monitor)?)
     }
 
@@ -119,7 +119,7 @@ impl Server {
     /// # Errors
     /// Returns an [`Error`], and changes nothing, if the configuration is invalid. Also returns one if a new
     /// pipeline can't be created, or an edit of one is refused. All else has been applied then.
-    pub fn reload(&self) -> Result<(), Error> {
+    pub fn reload(&self) -> Result {
         let config = self.reload_settings()?;
         self.add_pipelines(config)
     }
@@ -144,13 +144,13 @@ impl Server {
     /// Returns the configuration, so that the caller can create the new pipelines afterwards. The settings
     /// must come first, so that a revoked token becomes invalid even if creating a pipeline fails, as on a
     /// full disk.
-    fn reload_settings(&self) -> Result<Config, Error> {
+    fn reload_settings(&self) -> Result<Config> {
         let applied = self.apply_settings();
         self.running().app.observer.report_reload(applied.is_ok());
         applied
     }
 
-    fn apply_settings(&self) -> Result<Config, Error> {
+    fn apply_settings(&self) -> Result<Config> {
         let Running { app, builder, .. } = self.running();
         let (config, kinds) = read_config(builder)?;
         config.server.check_exposure(self.address)?;
@@ -169,7 +169,7 @@ impl Server {
     }
 
     /// Creates the pipelines that are new in the configuration, and logs those that can't be opened.
-    fn add_pipelines(&self, config: Config) -> Result<(), Error> {
+    fn add_pipelines(&self, config: Config) -> Result {
         let app = &self.running().app;
         app.pipelines.set_entries(&config);
         let created = with_default_consistency(app, config).and_then(|config| create_pipelines(app, config));
@@ -184,7 +184,7 @@ impl Server {
     /// # Errors
     /// Returns [`Error::Start`] if signal handlers can't be installed, and [`Error::Busy`] as
     /// [`stop`](Self::stop) does.
-    pub fn run(self) -> Result<(), Error> {
+    pub fn run(self) -> Result {
         init::act_as_init();
         let hang_ups = HangUps::catch().map_err(Error::Start)?;
         outside_runtime(|| self.run_until_signal(hang_ups, |_| ()))
@@ -192,7 +192,7 @@ impl Server {
 
     /// Calls `started`, and serves until SIGINT or SIGTERM. Then stops the server. Each SIGHUP reloads the
     /// configuration, including one that `hang_ups` has caught earlier.
-    fn run_until_signal(self, hang_ups: HangUps, started: impl FnOnce(&Self)) -> Result<(), Error> {
+    fn run_until_signal(self, hang_ups: HangUps, started: impl FnOnce(&Self)) -> Result {
         let limit = self.running().builder.stop_within;
         let signals = Signals::listen(limit, hang_ups).map_err(Error::Start)?;
         // Announce the start, to the caller and to systemd, only after `Signals::listen`. Until then, a
@@ -213,7 +213,7 @@ impl Server {
     /// # Errors
     /// Returns [`Error::Busy`] if a stage takes longer than `limit`. Every acknowledged event is on disk
     /// either way.
-    pub fn stop(mut self, limit: Duration) -> Result<(), Error> {
+    pub fn stop(mut self, limit: Duration) -> Result {
         self.running.take().map_or(Ok(()), |running| outside_runtime(|| running.stop(limit)))
     }
 
@@ -223,7 +223,7 @@ impl Server {
     ///
     /// # Errors
     /// As [`stop`](Self::stop).
-    pub async fn stop_async(self, limit: Duration) -> Result<(), Error> {
+    pub async fn stop_async(self, limit: Duration) -> Result {
         unblock(move || self.stop(limit)).await
     }
 }
@@ -241,7 +241,7 @@ impl Running {
     /// Hands the pipelines that this server leads over to other servers, waits for the requests in flight,
     /// and then closes the services and the pipelines. Returns `Error::Busy` if anything is still busy after
     /// `limit`.
-    fn stop(self, limit: Duration) -> Result<(), Error> {
+    fn stop(self, limit: Duration) -> Result {
         // A caller may pass `Duration::MAX`, which would overflow the deadline.
         const MAX_LIMIT: Duration = Duration::from_secs(u32::MAX as u64);
         let limit = limit.min(MAX_LIMIT);

@@ -18,10 +18,10 @@ use super::balance::Balancer;
 use super::disk::{Record, Tombstones};
 use super::service::{self, Keeper};
 use super::{Cluster, INTERVAL, Replica, dispatch, one_line, raft};
-use crate::Error;
 use crate::pipelines::{Pipelines, is_replica};
 use crate::settings::ClusterSettings;
 use crate::util::lock;
+use crate::{Error, Result};
 
 impl Cluster {
     /// Joins the cluster, and starts replicating the pipelines for which this server has a replica. `url` is
@@ -30,7 +30,7 @@ impl Cluster {
         mut settings: ClusterSettings,
         url: &str,
         pipelines: Arc<Pipelines>,
-    ) -> Result<Arc<Self>, Error> {
+    ) -> Result<Arc<Self>> {
         let data = pipelines.directory();
         let records = Record::read_all(data).map_err(|error| unreadable(data, error))?;
         let tombstones = Tombstones::read(data).map_err(|error| unreadable(data, error))?;
@@ -79,7 +79,7 @@ impl Cluster {
     /// Starts the replicas on this server's disk, without waiting for the cluster's list of pipelines. Each
     /// of the `records` is this server's stored copy of one pipeline's entry in that list. The caller holds
     /// the lock from `lock_changes`.
-    fn open_replicas(&self, records: BTreeMap<String, Record>) -> Result<(), Error> {
+    fn open_replicas(&self, records: BTreeMap<String, Record>) -> Result {
         self.explain_unopened_replicas(&records);
         for (name, record) in records {
             if lock(&self.tombstones).has(&name, record.listing.id) {
@@ -113,7 +113,7 @@ impl Cluster {
     /// - `cluster-clocks` reads the other servers' clocks.
     /// - `cluster-service` checks a service's outputs. Each service has such a thread.
     /// - `cluster-pipelines` follows the cluster's list of pipelines, and adds this server's pipelines to it.
-    fn start_threads(self: &Arc<Self>) -> Result<(), Error> {
+    fn start_threads(self: &Arc<Self>) -> Result {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             cluster.introduce_peers();
@@ -139,11 +139,7 @@ impl Cluster {
     }
 
     /// Calls `turn` in a loop, on a new thread called `name`, until this server stops.
-    fn repeat(
-        self: &Arc<Self>,
-        name: &str,
-        mut turn: impl FnMut(&Self) + Send + 'static,
-    ) -> Result<(), Error> {
+    fn repeat(self: &Arc<Self>, name: &str, mut turn: impl FnMut(&Self) + Send + 'static) -> Result {
         let cluster = Arc::downgrade(self);
         let run = move || {
             while let Some(cluster) = cluster.upgrade()

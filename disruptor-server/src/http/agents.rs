@@ -69,12 +69,9 @@ pub(super) async fn restart_agent(
                 format!("choose from `{}`", known.join("`, `"))
             };
             let detail = format!("there is no agent `{}`", agent.escape_debug());
-            Err(ApiError::new(StatusCode::NOT_FOUND, detail)
-                .code(Code::AgentNotFound)
-                .help(help)
-                .known(known))
+            Err(ApiError::not_found(detail).code(Code::AgentNotFound).help(help).known(known))
         }
         Err(ControlError::Publish(error)) => Err(error.into()),
-        Err(error) => Err(ApiError::new(StatusCode::CONFLICT, error.to_string())),
+        Err(error) => Err(ApiError::conflict(error.to_string())),
     }
 }

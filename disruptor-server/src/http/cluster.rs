@@ -125,7 +125,7 @@ fn describe_member(
 
 fn cluster(app: &App) -> Result<Arc<Cluster>> {
     app.cluster.clone().ok_or_else(|| {
-        ApiError::new(StatusCode::NOT_FOUND, "this server isn't part of a cluster")
+        ApiError::not_found("this server isn't part of a cluster")
             .code(Code::NoCluster)
             .help("start it with `--node` and `--peers`")
     })
@@ -197,9 +197,7 @@ async fn run_command(
         Some(Err(error)) => Err(ApiError::later(error.to_string())),
         None => {
             let detail = format!("there is no replicated pipeline `{}`", pipeline.escape_debug());
-            Err(ApiError::new(StatusCode::NOT_FOUND, detail)
-                .code(Code::NotReplicated)
-                .help("GET /api/v1/cluster lists them"))
+            Err(ApiError::not_found(detail).code(Code::NotReplicated).help("GET /api/v1/cluster lists them"))
         }
     }
 }
@@ -268,7 +266,7 @@ pub(super) async fn remove_member(
     let is_removed = blocking(move || shared.remove_server(&name)).await??;
     if !is_removed {
         let detail = format!("the cluster has no voter `{}`", node.escape_debug());
-        return Err(ApiError::new(StatusCode::NOT_FOUND, detail).help("GET /api/v1/cluster lists the voters"));
+        return Err(ApiError::not_found(detail).help("GET /api/v1/cluster lists the voters"));
     }
     Ok(json(&describe_cluster(&app, &access, &cluster)))
 }

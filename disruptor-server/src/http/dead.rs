@@ -292,8 +292,7 @@ struct RequestedLetter {
 }
 
 fn letter_not_found(number: Sequence) -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, format!("the pipeline has no dead letter {number}"))
-        .code(Code::DeadLetterNotFound)
+    ApiError::not_found(format!("the pipeline has no dead letter {number}")).code(Code::DeadLetterNotFound)
 }
 
 impl RequestedLetter {
@@ -340,10 +339,8 @@ impl RequestedLetter {
         let open: Vec<_> = self.open_scopes.iter().map(|scope| stage_of(scope)).collect();
         let planned = hosted.pipeline.plan_resend(&self.stage, &open, self.event);
         let (id, recipients) = planned.map_err(|obstacle| match obstacle {
-            Obstacle::Gone => {
-                ApiError::new(StatusCode::CONFLICT, format!("`{}` no longer exists", self.stage))
-                    .help("publish the data as a new event, and dismiss the dead letter")
-            }
+            Obstacle::Gone => ApiError::conflict(format!("`{}` no longer exists", self.stage))
+                .help("publish the data as a new event, and dismiss the dead letter"),
             Obstacle::Undecided(stage) => ApiError::later(format!(
                 "`{stage}` hasn't handled the event yet, and a later stage needs both"
             )),
@@ -378,7 +375,7 @@ impl RequestedLetter {
         let Some(blocker) = found.flatten() else { return Ok(()) };
         let detail = format!("`{blocker}` doesn't let dead letter {} pass to `{recipient}`", self.number);
         let help = "change that stage, resend the dead letter with other data, or dismiss it";
-        Err(ApiError::new(StatusCode::CONFLICT, detail).help(help))
+        Err(ApiError::conflict(detail).help(help))
     }
 
     /// Makes the consumer group that gave up on the event deliver it again, unless the event has been retried
@@ -388,7 +385,7 @@ impl RequestedLetter {
         let Some(group) = self.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
             let detail =
                 format!("dead letter {number} belongs to the stage `{}`, not to a group", self.stage);
-            return Err(ApiError::new(StatusCode::CONFLICT, detail).help("resend it instead"));
+            return Err(ApiError::conflict(detail).help("resend it instead"));
         };
         if let Some(sequence) = self.earlier_resend_or_retry(stream, self.settlement) {
             return Ok(duplicate_of(sequence));
@@ -521,7 +518,7 @@ fn ensure_same_correction(stream: &Stream, sequence: Sequence, line: &[u8]) -> R
     }
     let detail = format!("the stage's event was already resent with other data, as event {sequence}");
     let help = "publish the data as a new event";
-    Err(ApiError::new(StatusCode::CONFLICT, detail).help(help))
+    Err(ApiError::conflict(detail).help(help))
 }
 
 /// Retry a group's dead letter in that group alone
@@ -569,7 +566,7 @@ fn retry_in_group(stream: &Stream, group: &str, number: Sequence) -> Result {
     let group = find_group(stream, group).map_err(|it| it.help("create it, or dismiss the dead letter"))?;
     match group.retry(number) {
         Ok(()) => Ok(()),
-        Err(GroupError::Invalid { reason }) => Err(ApiError::new(StatusCode::CONFLICT, reason)),
+        Err(GroupError::Invalid { reason }) => Err(ApiError::conflict(reason)),
         Err(error) => Err(error.into()),
     }
 }

@@ -63,7 +63,7 @@ fn add_problem_of_replica(app: &App, name: &str, problems: &mut Vec<Problem>) {
 }
 
 fn no_such_pipeline(name: &str) -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, format!("there is no pipeline `{}`", name.escape_debug()))
+    ApiError::not_found(format!("there is no pipeline `{}`", name.escape_debug()))
         .code(Code::PipelineNotFound)
         .help(CREATE_HELP)
 }
@@ -119,7 +119,7 @@ pub(super) fn service_of(hosted: &Hosted) -> Result<Arc<ServiceHost>> {
                 format!("publish events to it with POST /api/v1/disruptor/{name}/events"),
             ),
         };
-        ApiError::new(StatusCode::NOT_FOUND, detail).code(Code::NotService).help(help)
+        ApiError::not_found(detail).code(Code::NotService).help(help)
     })
 }
 
@@ -131,5 +131,5 @@ pub(super) fn check_stage(hosted: &Hosted, stage: &str) -> Result {
     }
     let help = format!("choose from `{}`", names.join("`, `"));
     let detail = format!("the pipeline has no stage `{}`", stage.escape_debug());
-    Err(ApiError::new(StatusCode::NOT_FOUND, detail).code(Code::StageNotFound).known(names).help(help))
+    Err(ApiError::not_found(detail).code(Code::StageNotFound).known(names).help(help))
 }

@@ -174,7 +174,7 @@ pub(super) async fn create(
             let name = &hosted.pipeline.spec().name;
             let detail = format!("there is a pipeline `{name}` with another definition");
             let help = format!("choose another name, or change it with PUT /api/v1/disruptor/{name}");
-            return Err(ApiError::new(StatusCode::CONFLICT, detail).code(Code::PipelineExists).help(help));
+            return Err(ApiError::conflict(detail).code(Code::PipelineExists).help(help));
         }
     };
     let mut response = json_with_status(status, &details_after_change(&app, &hosted));

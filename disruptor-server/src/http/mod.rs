@@ -232,7 +232,7 @@ pub(crate) fn routes(app: Shared) -> Router {
 }
 
 fn unknown_route() -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "no such route")
+    ApiError::not_found("no such route")
         .code(Code::RouteNotFound)
         .help("GET /api/v1/disruptor lists the pipelines, and docs/reference/rest.md lists all routes")
 }

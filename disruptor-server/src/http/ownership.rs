@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use axum::http::StatusCode;
 use disruptor_api::Code;
 
 use super::lookup::find;
@@ -55,5 +54,5 @@ pub(super) fn refuse_resend_in_replicated_service(app: &App, hosted: &Hosted) ->
 
 /// Returns the 409 for a change that only the pipeline's service may make.
 fn owned_by_service(detail: String) -> ApiError {
-    ApiError::new(StatusCode::CONFLICT, detail).code(Code::OwnedByService)
+    ApiError::conflict(detail).code(Code::OwnedByService)
 }

@@ -51,6 +51,14 @@ impl ApiError {
         Self::new(StatusCode::BAD_REQUEST, detail)
     }
 
+    pub(crate) fn not_found(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::NOT_FOUND, detail)
+    }
+
+    pub(crate) fn conflict(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::CONFLICT, detail)
+    }
+
     /// A parameter or a header has a value that the route can't use.
     pub(crate) fn invalid_parameter(detail: impl Into<String>) -> Self {
         Self::bad_request(detail).code(Code::InvalidParameter)
@@ -282,9 +290,7 @@ impl From<pipelines::Refusal> for ApiError {
     fn from(refusal: pipelines::Refusal) -> Self {
         match refusal {
             pipelines::Refusal::Wrong(problems) => Self::problems(StatusCode::UNPROCESSABLE_ENTITY, problems),
-            pipelines::Refusal::Conflict(problem) => {
-                Self::new(StatusCode::CONFLICT, problem.text).help_if_any(problem.help)
-            }
+            pipelines::Refusal::Conflict(problem) => Self::conflict(problem.text).help_if_any(problem.help),
             pipelines::Refusal::Outdated => Self::new(StatusCode::PRECONDITION_FAILED, OUTDATED)
                 .help("read it again, and repeat your edit"),
             pipelines::Refusal::Later(problem) => Self::later(problem.text).help_if_any(problem.help),

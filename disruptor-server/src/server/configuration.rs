@@ -12,14 +12,14 @@ use crate::config::Config;
 use crate::pipeline::{Pipeline, StageKinds, read_definition};
 use crate::services::{Services, outputs_name};
 use crate::settings::ADDRESS;
-use crate::{Error, peers, tls};
+use crate::{Result, peers, tls};
 
 impl Builder {
     /// Checks the configuration without starting a server, and without looking up any host name.
     ///
     /// # Errors
     /// Returns [`Error::Config`] with every error, its location and a hint.
-    pub fn check(&self) -> Result<(), Error> {
+    pub fn check(&self) -> Result {
         // `read_config` expects the services in `builder.kinds`. Put them there as a start would, but in a
         // copy of the builder.
         let mut builder = self.clone();
@@ -67,7 +67,7 @@ fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
 /// Reads the configuration file, if there is one, and merges the builder's settings into it. The builder's
 /// cluster settings override the file's, and its tokens, origins and pipelines are added. Also returns the
 /// stage kinds, with the permissions that the file grants.
-pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Error> {
+pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds)> {
     builder.embedded.check_names()?;
     let mut kinds = builder.kinds.clone();
     let mut config = match &builder.config {
@@ -88,7 +88,7 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds), Err
 
 /// Lets the builder's cluster settings override the file's. Fails if `--node` was given, but neither the
 /// builder nor the file configures a cluster.
-fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config, Error> {
+fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config> {
     let has_peers = builder.cluster.as_ref().is_some_and(|it| it.peers.is_some());
     let is_cluster_configured = has_peers || config.server.cluster.is_some();
     if builder.is_node_given_without_cluster && !is_cluster_configured {
@@ -105,7 +105,7 @@ fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config
 }
 
 /// Adds the builder's tokens and origins, and checks the scopes of all tokens.
-fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
+fn add_access(config: &mut Config, builder: &Builder) -> Result {
     config.server.tokens.extend(builder.tokens.iter().cloned().map(Arc::new));
     config.server.origins.extend(builder.origins.iter().cloned());
     let problems = check_scopes(&config.server.tokens);
@@ -117,7 +117,7 @@ fn add_access(config: &mut Config, builder: &Builder) -> Result<(), Error> {
 
 /// Adds the builder's pipelines and streams. A stream becomes a pipeline without stages, unless a pipeline
 /// with its name is already defined.
-fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result<(), Error> {
+fn add_pipelines(config: &mut Config, builder: &Builder, kinds: &StageKinds) -> Result {
     config.pipelines.extend(builder.pipelines.iter().cloned());
     config.defined = config.pipelines.iter().map(|it| it.name.clone()).collect();
     for name in &builder.streams {
@@ -148,7 +148,7 @@ fn check_address(address: &str, config: &Config) -> Option<Problem> {
 ///
 /// That table is checked only here, when the server starts. `Builder::check` skips it, because that check may
 /// run in a different program, or on a machine with different cores.
-pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) -> Result<(), Error> {
+pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) -> Result {
     let problems = builder.kinds.services.place(&config.server.services);
     if problems.is_empty() {
         return Ok(());
@@ -161,7 +161,7 @@ pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) 
 
 /// Fails if the directory for a service's log or outputs holds other data. With such a directory, the service
 /// would replay unrelated events as calls, or would miss its real log and start with an empty state.
-pub(super) fn check_service_directories(builder: &Builder) -> Result<(), Error> {
+pub(super) fn check_service_directories(builder: &Builder) -> Result {
     for host in builder.kinds.services.all() {
         let service = &host.name;
         let log_directory = builder.data.join(service);

@@ -1,6 +1,5 @@
 //! What a running stage implements.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -133,9 +132,10 @@ type Make = dyn Fn(Link) -> Result<Box<dyn Handler>, Failure> + Send + Sync;
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How a stage is created and retried.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub(crate) struct Recipe {
     /// Creates the handler, on the stage's thread.
+    #[debug(skip)]
     pub(crate) make: Arc<Make>,
     /// How many times an event may fail before it becomes a dead letter.
     pub(crate) attempts: u32,
@@ -160,11 +160,5 @@ impl Recipe {
 
     pub(crate) fn retry(&self) -> Retry {
         Retry::new(self.attempts, self.backoff())
-    }
-}
-
-impl fmt::Debug for Recipe {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Recipe").field("attempts", &self.attempts).finish_non_exhaustive()
     }
 }

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use axum::http::StatusCode;
 use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
 use disruptor_decode::Events;
 use disruptor_engine::{Outcome, Receipt};
@@ -152,7 +151,7 @@ fn add_outcome(published: &mut Published, outcome: Outcome) {
 pub(super) fn take_turn(hosted: &Hosted) -> Result<Turn> {
     hosted.pipeline.turn().ok_or_else(|| {
         let detail = "another request is publishing, and this pipeline has a single producer";
-        ApiError::new(StatusCode::CONFLICT, detail)
+        ApiError::conflict(detail)
             .code(Code::ProducerBusy)
             .help("retry when that request has finished")
             .retry(Duration::from_secs(1))

@@ -66,7 +66,7 @@ fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> Ap
         error @ CallError::TooManySessions { .. } => {
             ApiError::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()).retry(Duration::from_secs(1))
         }
-        error @ CallError::HistoryLost { .. } => ApiError::new(StatusCode::CONFLICT, error.to_string())
+        error @ CallError::HistoryLost { .. } => ApiError::conflict(error.to_string())
             .code(Code::HistoryLost)
             .help("query the service to learn which of your calls it has, and connect as a new client"),
         CallError::Publish(error) => error.into(),
@@ -89,10 +89,7 @@ fn no_query(service: &ServiceHost, route: Route<'_>) -> ApiError {
     } else {
         format!("use POST /api/v1/disruptor/{name}/query/NAME with one of `{}`", known.join("`, `"))
     };
-    ApiError::new(StatusCode::NOT_FOUND, format!("the service `{name}` has {lack}"))
-        .code(code)
-        .help(help)
-        .known(known)
+    ApiError::not_found(format!("the service `{name}` has {lack}")).code(code).help(help).known(known)
 }
 
 fn internal(detail: String) -> ApiError {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
 use disruptor_api::{AtSequence, ResumeChannel, ServicePhase, ServiceStatus, Upgrade};
 use disruptor_service::{CallError, Error};
@@ -175,7 +174,7 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
     blocking(run).await?.map_err(|error| match error {
         Error::Unavailable(error) => to_http_error(service, Route::Query(None), error.into()),
         Error::Failed(error) => to_http_error(service, Route::Query(None), CallError::Failed(error).into()),
-        error => ApiError::new(StatusCode::CONFLICT, error.to_string()),
+        error => ApiError::conflict(error.to_string()),
     })
 }
 
