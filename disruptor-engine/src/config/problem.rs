@@ -11,7 +11,8 @@ use super::{closest, list};
 const LOOK_ALIKES: &str = "“”„‘’\u{A0}\u{2007}\u{202F}\u{3000}\u{200B}";
 
 /// All errors in an invalid configuration.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", Vec::from_iter(problems.iter().map(Problem::to_string)).join("\n"))]
 pub struct ConfigError {
     /// The errors; there is at least one.
     pub problems: Vec<Problem>,
@@ -28,14 +29,6 @@ impl From<ConfigError> for Vec<Problem> {
         error.problems
     }
 }
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&Vec::from_iter(self.problems.iter().map(Problem::to_string)).join("\n"))
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 /// Adds the line and the column of a byte of `text`.
 pub(super) fn at(text: &str, byte: usize, problem: Problem) -> Problem {

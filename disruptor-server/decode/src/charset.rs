@@ -1,7 +1,6 @@
 //! Turns bytes into text: UTF-8, or UTF-16 with a byte order mark. Events, configurations and exports all
 //! pass through here.
 
-use std::fmt;
 use std::io::{self, BufRead, Read};
 
 use bytes::{Buf, Bytes};
@@ -32,6 +31,7 @@ pub(crate) fn container(head: &[u8]) -> Option<&'static str> {
     CONTAINERS.iter().find(|(magic, _)| head.starts_with(magic)).map(|(_, name)| *name)
 }
 
+#[derive(Debug)]
 pub(crate) enum Charset {
     /// Buffers the first bytes until they reveal the encoding.
     Unknown(Vec<u8>),
@@ -43,12 +43,6 @@ pub(crate) enum Charset {
 impl Default for Charset {
     fn default() -> Self {
         Self::Unknown(Vec::new())
-    }
-}
-
-impl fmt::Debug for Charset {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Charset").finish_non_exhaustive()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Decodes input that arrives in chunks.
 
+use std::io::{self, ErrorKind::Interrupted, Read};
+
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::charset::Charset;
@@ -123,6 +125,22 @@ impl Decoder {
     /// Adds a chunk.
     pub fn push(&mut self, chunk: Bytes) {
         self.add(chunk, End::Open);
+    }
+
+    /// Reads once, through `buffer`, and adds the chunk. At the end, it finishes and returns false.
+    ///
+    /// # Errors
+    /// Returns the error of the read.
+    pub fn read(&mut self, source: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
+        let length = match source.read(buffer) {
+            Err(error) if error.kind() == Interrupted => return self.read(source, buffer),
+            read => read?,
+        };
+        self.add(
+            Bytes::copy_from_slice(&buffer[..length]),
+            if length == 0 { End::Finished } else { End::Open },
+        );
+        Ok(length > 0)
     }
 
     /// Signals that no more data is available for now. An unterminated last line is then decoded if it holds

@@ -1,13 +1,12 @@
 //! Why bytes can't be decoded.
 
-use std::fmt;
-
 use serde::de::IgnoredAny;
 
 use crate::check::MAX_DEPTH;
 
 /// Why bytes can't be decoded, and how to fix that.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}{}", help.as_ref().map_or(String::new(), |help| format!("; {help}")))]
 #[non_exhaustive]
 pub struct Error {
     /// The class of the cause.
@@ -131,12 +130,3 @@ pub(crate) fn utf8(text: &[u8], mut at: Location) -> Result<&str, Error> {
             .help("save the text as UTF-8")
     })
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)?;
-        self.help.as_ref().map_or(Ok(()), |help| write!(f, "; {help}"))
-    }
-}
-
-impl std::error::Error for Error {}

@@ -5,7 +5,10 @@
 //! input's events to its pipeline.
 
 use disruptor_api::{self as api, Form, Problem};
-use disruptor_decode::{ColumnType, DecimalMark, Decoder, Error, ErrorKind, Events, Format, Options};
+use disruptor_decode::{Decoder, Error, ErrorKind, Events, Format, Options};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use super::feed::{Feed, Ids, Outcome, Stop};
 use super::memory::Buffers;
@@ -20,51 +23,30 @@ pub(super) fn options(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> 
         options.csv.set_separator(separator).expect("`check` has accepted it");
     }
     if let Some(mark) = csv.decimal {
-        options.csv.set_decimal(decimal_mark(mark));
+        options.csv.set_decimal(same(mark));
     }
     for (column, kind) in &csv.types {
-        options.csv.set_type(column, column_type(kind));
+        options.csv.set_type(column, same(kind));
     }
     options
 }
 
 /// Returns the format in which a file is decoded. `form` is the format that the input's definition states.
-#[deny(clippy::wildcard_enum_match_arm)]
 fn choose_format(form: Option<Form>, csv: &api::CsvOptions, file: &str) -> Format {
-    let by_name = Format::of_file(file);
-    let has_csv_options = *csv != api::CsvOptions::default();
-    // `Form` is `non_exhaustive`, so the last arm is required. The `deny` above fails if a variant of `Form`
-    // could reach that arm.
     match form {
         Some(Form::Text) => Format::Text,
-        Some(Form::Csv) => Format::Csv,
         // Options for CSV imply CSV, even if the definition says JSON.
-        None | Some(Form::Json) if has_csv_options => Format::Csv,
+        _ if form == Some(Form::Csv) || *csv != api::CsvOptions::default() => Format::Csv,
         // If the definition says JSON, ignore a file name such as `orders.csv`.
-        Some(Form::Json) if by_name == Some(Format::Csv) => Format::JsonOrNdjson,
-        // Otherwise the name decides, for example between JSON and NDJSON.
-        None | Some(Form::Json) => by_name.unwrap_or(Format::JsonOrNdjson),
-        Some(_) => unreachable!("the server has every format that its API has"),
+        _ => Format::of_file(file)
+            .filter(|it| form.is_none() || *it != Format::Csv)
+            .unwrap_or(Format::JsonOrNdjson),
     }
 }
 
-#[deny(clippy::wildcard_enum_match_arm)]
-fn decimal_mark(mark: api::DecimalMark) -> DecimalMark {
-    match mark {
-        api::DecimalMark::Point => DecimalMark::Point,
-        api::DecimalMark::Comma => DecimalMark::Comma,
-        _ => unreachable!("the server has every mark that its API has"),
-    }
-}
-
-#[deny(clippy::wildcard_enum_match_arm)]
-fn column_type(kind: &api::ColumnType) -> ColumnType {
-    match kind {
-        api::ColumnType::String => ColumnType::String,
-        api::ColumnType::Number => ColumnType::Number,
-        api::ColumnType::Boolean => ColumnType::Boolean,
-        _ => unreachable!("the server has every type that its API has"),
-    }
+/// Converts one of the API's choices to the decoder's, which has the same name.
+fn same<T: DeserializeOwned>(choice: impl Serialize) -> T {
+    serde_json::from_value(json!(choice)).expect("the decoder has every choice that the API has")
 }
 
 /// Returns the error in an input's CSV options.

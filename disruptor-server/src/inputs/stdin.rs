@@ -1,8 +1,7 @@
 //! Reads the standard input.
 
-use std::io::{self, ErrorKind, Read};
+use std::io;
 
-use bytes::Bytes;
 use disruptor_api::{Problem, StdinInput};
 use disruptor_decode::Decoder;
 
@@ -44,16 +43,9 @@ fn read(mut reading: Reading, feed: &mut Feed) -> Result<(), Stop> {
     let failed = |error: io::Error| Stop::Error(format!("{NAME}: {error}"));
     let mut input = super::memory::decompress(io::stdin()).map_err(failed)?.reader;
     let mut chunk = vec![0; CHUNK_BYTES];
-    loop {
-        match input.read(&mut chunk) {
-            Ok(0) => break,
-            Ok(length) => reading.decoder.push(Bytes::copy_from_slice(&chunk[..length])),
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(failed(error)),
-        }
+    while reading.decoder.read(&mut input, &mut chunk).map_err(failed)? {
         reading.publish(feed)?;
     }
-    // The end of the input completes a last event that has no newline, so publish once more.
-    reading.decoder.finish();
+    // The end of the input completes a last event that has no newline.
     reading.publish(feed)
 }

@@ -4,13 +4,12 @@
 //! and its `Progress` holds the input's status and its stop flag.
 
 use std::fmt;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use disruptor_api::{Code, Problem, TcpInput};
 use disruptor_decode::Decoder;
 use disruptor_engine::Sequence;
@@ -42,9 +41,6 @@ const LONG_LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often blocked threads check whether the input should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-
-/// The errors that a read returns if no data has arrived.
-const TIMEOUTS: [ErrorKind; 3] = [ErrorKind::WouldBlock, ErrorKind::TimedOut, ErrorKind::Interrupted];
 
 /// How long a client may take to read its responses.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -198,8 +194,8 @@ fn admit(
 /// Whether a client is waiting to be accepted. Waits up to `POLL_INTERVAL` for one, so that the caller can
 /// check in between whether the input should stop.
 fn poll_for_client(listener: &TcpListener) -> bool {
-    let limit = Timespec { tv_sec: 0, tv_nsec: POLL_INTERVAL.subsec_nanos().into() };
-    poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&limit)).is_ok_and(|ready| ready > 0)
+    poll(&mut [PollFd::new(listener, PollFlags::IN)], Timespec::try_from(POLL_INTERVAL).ok().as_ref())
+        .is_ok_and(|ready| ready > 0)
 }
 
 /// Closes a connection. If the input sends responses, the client is first told why.
@@ -266,10 +262,10 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
         }
         long_line.adjust_memory(decoder.buffered_bytes(), &feed.progress);
 
-        let received = receive(&mut stream, &mut chunk, &mut decoder).map_err(lost)?;
-        if received == Received::Nothing {
-            continue;
-        }
+        let is_open = match decoder.read(&mut stream, &mut chunk) {
+            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => continue,
+            read => read.map_err(lost)?,
+        };
 
         // Any web page can make a browser post to this port, and the lines of its body would be events.
         if std::mem::take(&mut is_first_read) && chunk.starts_with(b"POST ") {
@@ -282,7 +278,7 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
         if let Err(Stop::Error(reason)) = &published {
             feed.progress.count_skipped(format!("{client}: {reason}"));
         }
-        if published.is_err() || received == Received::End {
+        if published.is_err() || !is_open {
             break;
         }
     }
@@ -293,32 +289,6 @@ fn new_decoder(input: &TcpInput) -> Decoder {
     let mut options = reading::options(Some(input.form), &input.csv, "");
     options.max_event_bytes = MAX_EVENT_BYTES;
     Decoder::new(options)
-}
-
-/// What one read from a connection has found.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Received {
-    Data,
-    /// No data has arrived in time.
-    Nothing,
-    /// The client has closed its side of the connection.
-    End,
-}
-
-/// Reads once from the connection, and passes the data or its end to the decoder. `chunk` is only a buffer.
-fn receive(stream: &mut TcpStream, chunk: &mut [u8], decoder: &mut Decoder) -> io::Result<Received> {
-    match stream.read(chunk) {
-        Ok(0) => {
-            decoder.finish();
-            Ok(Received::End)
-        }
-        Ok(length) => {
-            decoder.push(Bytes::copy_from_slice(&chunk[..length]));
-            Ok(Received::Data)
-        }
-        Err(error) if TIMEOUTS.contains(&error.kind()) => Ok(Received::Nothing),
-        Err(error) => Err(error),
-    }
 }
 
 /// Publishes the decoder's complete events. It skips an invalid or rejected event, unless the rest of

@@ -145,25 +145,17 @@ fn decode(
     let (format, mut decoder) = (options.format, Decoder::new(options));
     let (mut chunk, mut held, mut has_events) = (vec![0; CHUNK_BYTES], VecDeque::new(), false);
     loop {
-        let length = match input.read(&mut chunk) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            read => read.map_err(unreadable)?,
-        };
-        if length == 0 {
-            decoder.finish();
-        } else {
-            decoder.push(chunk[..length].to_vec().into());
-        }
+        let has_more = decoder.read(&mut input, &mut chunk).map_err(unreadable)?;
         let error = decoder.by_ref().find_map(|found| found.map(|events| held.push_back(events)).err());
         // An empty array is no mistake.
-        has_events |= !held.is_empty() || format != Format::Csv && chunk[..length].contains(&b'[');
-        let is_released = format != Format::Json && !decoder.is_in_batch() || length == 0 && error.is_none();
+        has_events |= !held.is_empty() || format != Format::Csv && chunk.contains(&b'[');
+        let is_released = format != Format::Json && !decoder.is_in_batch() || !has_more && error.is_none();
         if is_released && held.drain(..).any(|events| sender.send(Ok(events)).is_err()) {
             return Ok(());
         }
         return match error {
             Some(error) => Err(invalid(error)),
-            None if length > 0 => continue,
+            None if has_more => continue,
             None if has_events => Ok(()),
             None if format == Format::Csv => Err(CommandError::usage("the table has no rows")),
             None => {

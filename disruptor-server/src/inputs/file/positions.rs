@@ -1,5 +1,6 @@
 //! Stores the read position of each file of an input.
 
+use std::fmt::Display;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ pub(crate) fn export_positions(
     let mut all = Vec::new();
     for name in definition.inputs.keys() {
         let positions = Positions::new(directory, name, definition.is_replicated().then_some(stream));
-        if let Some(text) = positions.read_note_or_file()? {
+        if let Some(text) = positions.read()? {
             all.push((name.clone(), text));
         }
     }
@@ -76,10 +77,6 @@ fn note_name(input: &str) -> String {
     format!("{POSITIONS_NOTE_PREFIX}{}", &digest(input.as_bytes())[..HASH_DIGITS])
 }
 
-fn unreadable_note(reason: &dyn std::fmt::Display) -> String {
-    format!("cannot read the positions: {reason}; rename the input to read all files again")
-}
-
 impl Positions {
     /// Chooses where the positions of the input named `input` are stored. A local pipeline passes `None` for
     /// `replicated`, and uses a file below its `directory`. A replicated pipeline passes its stream, and uses
@@ -93,61 +90,48 @@ impl Positions {
 
     /// Loads what [`store`](Self::store) has stored, or returns `None` if there is nothing.
     pub(super) fn load(&self) -> Result<Option<AllKnown>, String> {
-        match self.read_note().map_err(|error| unreadable_note(&error))? {
-            Some(text) => serde_json::from_slice(&text).map(Some).map_err(|error| unreadable_note(&error)),
-            None => self.load_file(),
+        let Some(text) = self.read().map_err(|error| error.to_string())? else { return Ok(None) };
+        // The previous process may have ended before it synced the file's directory. The positions number the
+        // files for the events' ids, so they must be durable before such an event is published.
+        if self.file.exists() {
+            files::sync_parent(&self.file).map_err(|error| self.unreadable(&error).to_string())?;
         }
+        serde_json::from_slice(&text).map(Some).map_err(|error| self.unreadable(&error).to_string())
     }
 
-    /// Loads the positions from the file, or returns `None` if there is no such file.
-    fn load_file(&self) -> Result<Option<AllKnown>, String> {
-        let Some(text) = self.read_file().map_err(|error| error.to_string())? else { return Ok(None) };
-        // The previous process may have ended before it synced the file's directory, so a power failure could
-        // still lose the file. The positions give each input file a number, which goes into event ids. Those
-        // numbers must be durable before such an event is published.
-        files::sync_parent(&self.file)
-            .map_err(|error| format!("cannot sync {}: {error}", self.file.display()))?;
-        serde_json::from_slice(&text).map(Some).map_err(|error| self.unreadable(&error))
+    fn unreadable(&self, reason: &dyn Display) -> io::Error {
+        let (file, witness) = (self.file.display(), files::witness(&self.file));
+        io::Error::other(match self.note {
+            Some(_) => {
+                format!("cannot read the positions: {reason}; rename the input to read all files again")
+            }
+            None => format!(
+                "cannot read {file}: {reason}; restore it, or remove it and {} to read all files from their beginning",
+                witness.display()
+            ),
+        })
     }
 
-    fn unreadable(&self, reason: &dyn std::fmt::Display) -> String {
-        format!(
-            "cannot read {}: {reason}; restore it, or remove it and {} to read all files from their beginning",
-            self.file.display(),
-            files::witness(&self.file).display()
-        )
-    }
-
-    fn read_note(&self) -> Result<Option<Vec<u8>>, disruptor_engine::Error> {
-        self.note.as_ref().map_or(Ok(None), |note| note.stream.note(&note.name))
-    }
-
-    /// Returns the stored positions from the stream's replicated note, or else from the local file. Returns
-    /// `None` if neither exists.
-    fn read_note_or_file(&self) -> io::Result<Option<Vec<u8>>> {
-        if let Some(text) = self.read_note().map_err(io::Error::other)? {
-            return Ok(Some(text));
-        }
-        if let Some(text) = self.read_file()? {
-            return Ok(Some(text));
-        }
-        // Look again: between those two reads, the input may have saved the note and removed the file.
-        self.read_note().map_err(io::Error::other)
+    /// Returns the stored positions from the stream's note, or else from the local file.
+    fn read(&self) -> io::Result<Option<Vec<u8>>> {
+        // The file is read first, because the input may save the note and then remove the file.
+        let file = self.read_file();
+        let note = self.note.as_ref().map_or(Ok(None), |note| note.stream.note(&note.name));
+        note.map_err(|error| self.unreadable(&error))?.map_or(file, |text| Ok(Some(text)))
     }
 
     /// Returns the content of the file with the positions, or `None` if there is no such file. Fails if the
     /// file is damaged, or was lost.
     fn read_file(&self) -> io::Result<Option<Vec<u8>>> {
-        let error = match files::read_sealed(&self.file) {
-            Ok(text) => return Ok(Some(text)),
-            Err(error) => error,
-        };
-        let is_missing = error.kind() == ErrorKind::NotFound;
-        // A missing file is lost if its witness, an empty file beside it, shows that it should exist.
-        if is_missing && files::check_not_lost(&self.file).is_ok() {
-            return Ok(None);
+        match files::read_sealed(&self.file) {
+            // A missing file is lost if its witness, an empty file beside it, shows that it should exist.
+            Err(error)
+                if error.kind() == ErrorKind::NotFound && files::check_not_lost(&self.file).is_ok() =>
+            {
+                Ok(None)
+            }
+            read => read.map(Some).map_err(|error| self.unreadable(&error)),
         }
-        Err(io::Error::new(error.kind(), self.unreadable(&error)))
     }
 
     /// Stores the positions atomically: in a note of the stream if the pipeline is replicated, or else in a
