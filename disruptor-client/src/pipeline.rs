@@ -129,12 +129,6 @@ impl Pipeline {
         self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/topology"))
     }
 
-    /// Returns a drawing of the stages, as SVG.
-    pub fn picture(&self) -> Result<String> {
-        let call = self.call("GET /api/v1/disruptor/{pipeline}/topology");
-        self.client.http.fetch(&call.query(&[("format", Some("svg".to_owned()))]))
-    }
-
     /// Creates a ticket with which a browser can read this pipeline's events. The ticket and its connections
     /// last for `ttl`, which is rounded up to whole seconds and can be at most one day.
     pub fn ticket(&self, ttl: Duration) -> Result<Ticket> {

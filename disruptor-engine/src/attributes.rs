@@ -62,21 +62,6 @@ impl Attributes {
         self.encoded().map_or(0, |encoded| PREFIX.len() + encoded.len())
     }
 
-    /// Removes the content type from the result of [`stored_correlation`](crate::Event::stored_correlation).
-    /// Returns `None` if neither another attribute nor a correlation id remains.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn remove_content_type(stored: &str) -> Option<String> {
-        // An event stores its attributes and its correlation id in one string.
-        let (encoded, correlation) = split(stored);
-        let kept = encode_without(encoded.unwrap_or_default(), Self::CONTENT_TYPE);
-        if kept.is_empty() {
-            // Without attributes, the correlation id is stored as it is.
-            return correlation.map(str::to_owned);
-        }
-        Some(join(&kept, correlation))
-    }
-
     /// Returns the attributes as one string, or `None` if there are none. Each attribute is written as
     /// `SEPARATOR` followed by `name=value`. The string lacks the `PREFIX` of the stored form.
     pub(crate) fn encoded(&self) -> Option<&str> {
@@ -88,12 +73,6 @@ impl Attributes {
 pub(crate) fn pairs(encoded: &str) -> impl Iterator<Item = (&str, &str)> {
     // The string begins with a separator, so its first piece is empty. `filter_map` drops that piece.
     encoded.split(SEPARATOR).filter_map(|pair| pair.split_once('='))
-}
-
-/// Returns encoded attributes without the one whose name is `left_out`.
-fn encode_without(encoded: &str, left_out: &str) -> String {
-    let kept = pairs(encoded).filter(|(name, _)| *name != left_out);
-    kept.map(|(name, value)| format!("{SEPARATOR}{name}={value}")).collect()
 }
 
 /// Returns the stored string that holds both the attributes and the correlation id.

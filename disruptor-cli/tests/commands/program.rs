@@ -120,7 +120,7 @@ fn an_event_that_a_stage_gave_up_on_is_listed_corrected_and_sent_again() {
 #[test]
 fn pipelines_are_drawn_checked_and_measured() {
     let server = Server::start();
-    for (form, part) in [("text", "journal"), ("mermaid", "flowchart"), ("dot", "digraph"), ("svg", "<svg")] {
+    for (form, part) in [("text", "journal"), ("mermaid", "flowchart"), ("dot", "digraph")] {
         let drawing = server.run(&["pipeline", "graph", "orders", "--format", form]);
         assert!(drawing.contains(part), "{form}: {drawing}");
     }

@@ -260,7 +260,6 @@ fn pipelines_are_managed_and_dead_letters_sent_again() {
     client.ready().expect("an answer");
     assert!(!sums.health().expect("an answer").healthy && client.health().expect("an answer").healthy);
     assert_eq!(sums.start().expect("started").state, PipelineState::Running);
-    assert!(sums.picture().expect("a picture").starts_with("<svg"));
     assert!(sums.metrics().expect("metrics").contains("disruptor_stage_lag"));
     sums.delete().expect("deleted");
     assert_eq!(client.pipelines().expect("a list").len(), 1);

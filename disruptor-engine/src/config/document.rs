@@ -345,7 +345,12 @@ help: write `url`";
         let found = errors("a.yaml", "name: a\nstages:\n\tsave: journal\n");
         assert!(found.starts_with("a.yaml:3:") && found.contains("tab"), "{found}");
         let found = errors("a.json", "{\"name\": \"a\",\n \"name\": \"b\"}");
-        assert_eq!(found, "a.json:2:2: this key is here twice");
+        assert_eq!(found, "a.json:2:2: the key `name` is here twice");
+        let found = errors("a.yaml", "name: a\nname: b") + &errors("a.yaml", "name: a\n---\nname: b");
+        assert!(
+            found.starts_with("a.yaml:2:1: ") && !found.contains('_') && !found.contains("Options"),
+            "{found}"
+        );
         let latin = Document::parse("a.toml", b"a = 1\nb = 'gr\xF6\xDFe'").expect_err("Latin-1").to_string();
         assert!(latin.contains("line 2, byte 8: this isn't UTF-8"), "{latin}");
     }

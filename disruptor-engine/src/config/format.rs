@@ -4,7 +4,7 @@ use jsonc_parser::{CollectOptions, ParseOptions};
 use serde_json::Value;
 use toml::de::{DeTable, DeValue};
 
-use super::places::Place;
+use super::places::{Place, SyntaxError};
 
 /// Deeper nesting could overflow the stack.
 const MAX_YAML_DEPTH: usize = 32;
@@ -19,9 +19,6 @@ pub enum Format {
     /// JSON. Comments and trailing commas are allowed.
     Json,
 }
-
-/// A byte offset, and what is wrong there.
-pub(super) type SyntaxError = (usize, String);
 
 impl Format {
     /// Returns the format that a file's extension or a media type names, and otherwise YAML.
@@ -51,7 +48,8 @@ impl Format {
                 let value = serde_saphyr::from_str_with_options(text, options).map_err(|error| {
                     let at = error.location().and_then(|it| it.span().byte_offset()).unwrap_or_default();
                     // The problem has the location already.
-                    (at as usize, error.to_string().split(" at line ").next().unwrap_or_default().into())
+                    let text = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
+                    (at as usize, text.split(" at line ").next().unwrap_or_default().into())
                 })?;
                 (value, Place::of_yaml(text))
             }

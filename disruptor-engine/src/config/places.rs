@@ -9,7 +9,8 @@ use serde_json::Value;
 use serde_saphyr::granit_parser::{Event, Parser};
 use toml::de::DeValue;
 
-use super::format::SyntaxError;
+/// A byte offset, and what is wrong there.
+pub(super) type SyntaxError = (usize, String);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Place {
@@ -84,8 +85,8 @@ impl Place {
         };
         let mut place = Self::at(key, key..key);
         for (name, start, value) in inside {
-            if place.inside.insert(name, Self::of_json(start, value)?).is_some() {
-                return Err((start, "this key is here twice".to_owned()));
+            if place.inside.insert(name.clone(), Self::of_json(start, value)?).is_some() {
+                return Err((start, format!("the key `{name}` is here twice")));
             }
         }
         Ok(place)

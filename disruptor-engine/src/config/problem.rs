@@ -4,7 +4,7 @@ use std::fmt;
 
 use disruptor_api::{Code, Problem, build};
 
-use super::format::SyntaxError;
+use super::places::SyntaxError;
 use super::{closest, list};
 
 /// Curly quotes and special spaces, which word processors and web pages put into a text.

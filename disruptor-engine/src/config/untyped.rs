@@ -81,6 +81,10 @@ impl<'a> Deserializer<'a> for Untyped<'a> {
             Value::Object(table) if table.len() == 1 => {
                 visitor.visit_enum(MapAccessDeserializer::new(self.entries()))
             }
+            Value::Object(table) => Err(serde::de::Error::custom(format!(
+                "it has {} kinds\nhelp: give it exactly one",
+                table.len()
+            ))),
             other => other.deserialize_enum(name, variants, visitor),
         }
     }

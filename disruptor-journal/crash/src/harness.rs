@@ -1,7 +1,6 @@
 //! The code that runs in the test process: it starts the program, kills it, and checks the files that are
 //! left.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
@@ -15,19 +14,7 @@ use crate::child::{STEPS, TOLD};
 use crate::disk::{Forget, LOG, forget};
 use crate::kill::Kill;
 use crate::random::Random;
-use crate::session::Session;
-
-/// The steps of a program, with the number of times that it reaches each step.
-pub type Steps = BTreeMap<String, u64>;
-
-/// Counts how many times each step was reached.
-pub(crate) fn count(reached: impl IntoIterator<Item = String>) -> Steps {
-    let mut steps = Steps::new();
-    for step in reached {
-        *steps.entry(step).or_default() += 1;
-    }
-    steps
-}
+use crate::session::{Session, Steps};
 
 /// What a killed program has left behind, as input for the check.
 #[derive(Debug)]

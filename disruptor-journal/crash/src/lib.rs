@@ -66,10 +66,10 @@ pub use child::{directory, is_armed, point, tell};
 #[cfg(unix)]
 pub use error::Error;
 #[cfg(unix)]
-pub use harness::{Harness, Report, Run, Steps};
+pub use harness::{Harness, Report, Run};
 #[cfg(unix)]
 pub use kill::Kill;
 #[cfg(unix)]
 pub use random::Random;
 #[cfg(unix)]
-pub use session::Session;
+pub use session::{Session, Steps};

@@ -1,5 +1,6 @@
 //! Programs that another harness starts, for example several at a time.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -7,8 +8,10 @@ use std::process::Command;
 
 use crate::child::{DIRECTORY, KILL, REPORT, STEPS, TOLD};
 use crate::disk::KEPT;
-use crate::harness::count;
-use crate::{Error, Kill, Steps};
+use crate::{Error, Kill};
+
+/// The steps of a program, with the number of times that it reaches each step.
+pub type Steps = BTreeMap<String, u64>;
 
 /// A running program under your own harness. The program names its steps with [`point`](crate::point), and
 /// sends reports with [`tell`](crate::tell).
@@ -45,7 +48,9 @@ impl Session {
     /// [`Error::Io`] if it has recorded none.
     pub fn steps(&self) -> Result<Steps, Error> {
         let text = fs::read_to_string(&self.steps).map_err(Error::io("read", &self.steps))?;
-        Ok(count(text.lines().map(str::to_owned)))
+        let mut steps = Steps::new();
+        text.lines().for_each(|step| *steps.entry(step.to_owned()).or_default() += 1);
+        Ok(steps)
     }
 
     /// Returns what the program has reported since the last call. This also works after it has died.

@@ -143,7 +143,9 @@ impl Charset {
 fn sniff(head: &[u8]) -> Result<(&'static Encoding, usize), Error> {
     if let Some(name) = container(head) {
         let error = Error::new(ErrorKind::Encoding, format!("this is {name} data"));
-        return Err(error.help("decompress it, or export it as JSON or CSV"));
+        return Err(
+            error.help("send plain JSON or CSV; over HTTP, `Content-Encoding` can declare gzip or zstd")
+        );
     }
     // Without this, the lines of UTF-16 would pass for UTF-8, with a zero in every other byte.
     if matches!(head, [1..=255, 0, ..] | [0, 1..=255, ..]) {

@@ -114,8 +114,10 @@ impl Error {
     fn not_json(error: &serde_json::Error, at: Location) -> Self {
         let line = error.line() as u64 + at.lines;
         let column = error.column() + if error.line() == 1 { at.bytes } else { 0 };
-        let text = error.to_string();
-        let cause = text.split(" at line ").next().unwrap_or(&text);
+        let mut cause = error.to_string().split(" at line ").next().unwrap_or_default().to_owned();
+        if error.line() > 1 {
+            cause += &format!(", in the value from line {}", at.lines + 1);
+        }
         Self::new(ErrorKind::NotJson, format!("line {line}, column {column}: this isn't JSON: {cause}"))
             .help("an event is a JSON value; send other data with its content type, such as text/plain")
     }

@@ -142,12 +142,7 @@ impl<'a> Part<'a> {
 fn find_values(text: &[u8], max_values: usize) -> Result<Vec<Range<usize>>, Error> {
     let (mut ranges, mut begin) = (Vec::with_capacity(1), skip_space(text, 0));
     while begin < text.len() && ranges.len() <= max_values {
-        // Otherwise `2026-01-02` would be five numbers.
-        let is_delimited = |end: &usize| {
-            !text[end - 1].is_ascii_alphanumeric()
-                || text.get(*end).is_none_or(|it| b" \t\r\n{[\"".contains(it))
-        };
-        let Some(end) = find_end(text, begin).filter(is_delimited) else {
+        let Some(end) = find_end(text, begin) else {
             let mut at = Location::default();
             at.advance(&text[..begin]);
             return Err(Error::in_first_value(&text[begin..], at));

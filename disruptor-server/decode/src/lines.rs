@@ -2,11 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::check::{is_value, skip_space};
+use crate::check::{is_unfinished, is_value, skip_space};
 use crate::error::{Error, Location};
 use crate::events::Events;
 use crate::options::Format;
-use crate::values::is_unfinished;
 
 /// Of a longer line, only this much decides whether it is an array of events, which may have any length.
 pub(crate) const HEAD_BYTES: usize = 64 << 10;
@@ -143,8 +142,12 @@ impl Lines {
                 Format::JsonOrNdjson => matches!(head.get(skip_space(head, 1)), Some(b'{' | b']')),
                 _ => false,
             };
+        // A line such as `[1,2` is a truncated event, whose elements must not become events.
         let may_span = !is_cut
-            && matches!(head, [b'[' | b'{', ..])
+            && matches!(
+                (head.first(), head.get(skip_space(head, 1))),
+                (Some(b'{'), _) | (Some(b'['), None | Some(b'{'))
+            )
             && !matches!(self.format, Format::Ndjson | Format::Text);
         (is_whole || is_cut) && (is_list && is_value(head) || (is_list || may_span) && is_unfinished(head))
     }

@@ -1,9 +1,8 @@
 //! One JSON value that spans lines, or the elements of one array.
 
 use bytes::Bytes;
-use serde::de::IgnoredAny;
 
-use crate::check::{find_end, skip_space};
+use crate::check::{find_end, is_unfinished, skip_space};
 use crate::error::{Error, ErrorKind, Location, utf8};
 use crate::events::Events;
 use crate::lines::{End, Step};
@@ -20,7 +19,7 @@ enum State {
     AfterBracket,
     AfterComma,
     AfterElement,
-    /// Skipping after an error, up to the next line that begins with `{`.
+    /// Skipping after an error, up to the next line that doesn't look like a part of the value.
     Discarding,
     Ended,
 }
@@ -45,9 +44,10 @@ impl Values {
             start.advance(&text[..offset]);
             start
         };
+        let ends_value = |it: &[u8]| it[0] == b'\n' && !b" \t\r\n\",]}".contains(&it[1]);
         while error.is_none() && !self.has_ended() {
             if self.state == State::Discarding {
-                let Some(found) = memchr::memmem::find(&text[consumed..], b"\n{") else {
+                let Some(found) = text[consumed..].windows(2).position(ends_value) else {
                     let kept = if text.ends_with(b"\r\n") { 2 } else { 1 };
                     consumed = consumed.max(text.len().saturating_sub(kept));
                     break;
@@ -89,8 +89,7 @@ impl Values {
                         )
                     }
                     Err(invalid) if state == State::Start => {
-                        let text = format!("{}, in the value from line {}", invalid.text, self.at.lines + 1);
-                        error = Some(Error { text, ..invalid });
+                        error = Some(invalid);
                         (begin + 1, State::Discarding)
                     }
                     Err(invalid) => {
@@ -115,7 +114,10 @@ fn value_length(
     at: impl Fn() -> Location,
 ) -> Result<Option<usize>, Error> {
     let length = match find_end(text, 0) {
-        Some(length) if length < text.len() || end >= End::Flushed || !text[length - 1].is_ascii_digit() => {
+        // The next byte decides whether a number or a word ends here.
+        Some(length)
+            if length < text.len() || end >= End::Flushed || !text[length - 1].is_ascii_alphanumeric() =>
+        {
             str::from_utf8(&text[..length]).or_else(|_| utf8(&text[..length], at()))?;
             Some(length)
         }
@@ -129,19 +131,6 @@ fn value_length(
         );
     }
     Ok(length)
-}
-
-/// Whether the input is a prefix of a JSON value.
-pub(crate) fn is_unfinished(text: &[u8]) -> bool {
-    let is_cut = |text: &[u8]| serde_json::from_slice::<IgnoredAny>(text).is_err_and(|error| error.is_eof());
-    // serde_json reports a number that is cut off before a required digit as invalid, rather than as
-    // incomplete.
-    let needs_digit = matches!(text, [.., b'-' | b'+' | b'.' | b'e' | b'E']);
-    is_cut(text)
-        || needs_digit && {
-            let completed = [text, b"0"].concat();
-            is_cut(&completed) || find_end(&completed, 0) == Some(completed.len())
-        }
 }
 
 fn syntax(at: Location, cause: &str) -> Error {

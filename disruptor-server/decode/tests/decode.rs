@@ -92,6 +92,11 @@ fn a_line_means_the_same_wherever_it_stands() {
 }
 
 #[test]
+fn commas_in_column_names_hide_no_tab() {
+    check(Format::Csv, "a, b\tc, d\nx, y\tz\n", &[r#"{"a, b":"x, y","c, d":"z"}"#]);
+}
+
+#[test]
 fn a_quote_within_a_column_name_hides_no_separator() {
     check(Format::Csv, "3.5\" disks;price\n2;1,5\n", &[r#"{"3.5\" disks":2,"price":1.5}"#]);
 }
@@ -119,7 +124,9 @@ fn errors_have_their_location_and_decoding_continues_after_them() {
     json("{\"cut\":1,\n{}\n{}\n", &["!line 2, column 1", "{}", "{}"]);
     json("[\n{},\n {]\n{}", &["{}", "!line 3, column 3"]);
     json("[\n{} {}]", &["{}", "!line 2, column 4: this isn't JSON: expected `,` or `]`"]);
-    json("[1,\n{}\n{}\n", &["1", "{}", "!line 3, column 1", "{}"]);
+    json("[\n{}\n{}\n", &["{}", "!line 3, column 1", "{}"]);
+    json("[1,2\n[3,4]\n", &["!line 1, column 4", "[3,4]"]);
+    json("{\n  \"a\": x,\n\"b\": 1\n}\n[3]\n", &["!line 2, column 8", "[3]"]);
     json("[\n{},", &["{}", "!line 2, column 4: this isn't JSON: the array isn't closed"]);
     let deep = "[".repeat(129) + &"]".repeat(129);
     check(Format::Ndjson, &deep, &["!line 1: this JSON is nested more than 128 levels deep"]);

@@ -3,7 +3,7 @@
 use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::content::JSON;
+use crate::content::{JSON, essence};
 
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
@@ -106,6 +106,5 @@ pub(super) fn is_structured(headers: &HeaderMap) -> bool {
 
 /// Returns the `Content-Type` without its parameters, or an empty string.
 pub(super) fn media_type(headers: &HeaderMap) -> &str {
-    let value = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
-    value.split(';').next().unwrap_or_default().trim()
+    essence(headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default())
 }

@@ -5,21 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::header::{CONTENT_TYPE, LOCATION};
+use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use disruptor_api::{
     Code, Defaults, Definition, PipelineDetails, PipelineStatus, Problem, Topology, Validity, build,
 };
 use disruptor_engine::Sequence;
 use disruptor_engine::config::{Document, Format};
-use serde::Deserialize;
-use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
 use super::access::Access;
 use super::blocking::{blocking, wait_for_replicated_notes};
-use super::extract::{Path, Payload, Query};
+use super::extract::{Path, Payload};
 use super::headers::media_type;
 use super::lookup::{find, find_as_leader};
 use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_service};
@@ -321,54 +319,17 @@ pub(super) async fn stop(State(app): State<Shared>, Path(pipeline): Path<String>
     Ok(json_with_status(if busy_stages.is_empty() { StatusCode::OK } else { StatusCode::ACCEPTED }, &status))
 }
 
-/// The format of a topology.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum TopologyFormat {
-    #[default]
-    Json,
-    Svg,
-}
-
-/// How to show a topology.
-#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields, default)]
-#[into_params(parameter_in = Query)]
-pub(super) struct TopologyQuery {
-    /// Whether to return data or a diagram.
-    #[param(inline)]
-    format: Option<TopologyFormat>,
-}
-
 /// Show the stages of a pipeline and their order
 ///
-/// The response includes diagram sources for Mermaid and Graphviz. With `format=svg`, the response is an SVG
-/// image instead.
+/// The response includes diagram sources for Mermaid and Graphviz.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/topology",
     tag = "pipelines",
-    params(TopologyQuery),
-    responses(
-        (
-            status = 200,
-            description = "The stages",
-            content((Topology = "application/json"), (String = "image/svg+xml")),
-        ),
-    ),
+    responses((status = 200, description = "The stages", body = Topology)),
 )]
-pub(super) async fn topology(
-    State(app): State<Shared>,
-    Path(pipeline): Path<String>,
-    Query(query): Query<TopologyQuery>,
-) -> Result<Response> {
-    let topology = find(&app, &pipeline)?.pipeline.topology();
-    Ok(match query.format.unwrap_or_default() {
-        TopologyFormat::Json => json(&topology),
-        TopologyFormat::Svg => {
-            ([(CONTENT_TYPE, HeaderValue::from_static("image/svg+xml"))], topology.svg()).into_response()
-        }
-    })
+pub(super) async fn topology(State(app): State<Shared>, Path(pipeline): Path<String>) -> Result<Response> {
+    Ok(json(&find(&app, &pipeline)?.pipeline.topology()))
 }
 
 /// Check a definition without creating a pipeline

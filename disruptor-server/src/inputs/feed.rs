@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use disruptor_api::{InputState, InputStatus, build};
 use disruptor_decode::{Events, Part};
-use disruptor_engine::{PublishError, Sequence};
+use disruptor_engine::{Attributes, PublishError, Sequence};
 
 use crate::inlet::{Inlet, InletError, messages};
 use crate::util::lock;
@@ -271,11 +271,19 @@ impl Feed {
     /// good. `ids` has one id for each event, or is empty. Fails only if the pipeline is closed, or the input
     /// is told to stop.
     fn send(&mut self, part: Part<'_>, ids: &[String]) -> Result<Outcome, Stop> {
+        // Without a type, readers would take a line such as `1.10` for JSON.
+        let mut attributes = Attributes::default();
+        if !part.is_json() {
+            attributes.add(Attributes::CONTENT_TYPE, "text/plain").expect("it is valid");
+        }
         loop {
-            let messages = messages(part).enumerate().map(|(index, message)| match ids.get(index) {
-                Some(id) => message.id(id),
-                None => message,
-            });
+            let messages =
+                messages(part).map(|it| it.attributes(&attributes)).enumerate().map(|(index, message)| {
+                    match ids.get(index) {
+                        Some(id) => message.id(id),
+                        None => message,
+                    }
+                });
             match self.inlet.publish(messages) {
                 Ok(last) => {
                     self.next_sequence = self.next_sequence.max(last + 1);

@@ -11,13 +11,12 @@ use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
 use disruptor_service::__private::{Hello, RenewLease, WriteJson};
 use disruptor_service::{
-    CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Phase, StageInfo,
-    Status,
+    CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Phase, Service,
+    StageInfo, Status,
 };
 use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;
 
-use super::Served;
 use super::answers::{Answers, Payer};
 use super::calls::Calls;
 use super::contract::ClientSchemas;
@@ -55,17 +54,21 @@ pub(crate) enum Action {
     ResumeChannel(String),
 }
 
+pub(super) trait HasService {
+    fn service(&self) -> &Service<impl Declaration>;
+}
+
 /// Declares [`Forwarded`], and implements each method by calling its namesake.
 macro_rules! forwarded {
     ($($(#[$doc:meta])* fn $name:ident(&self $(, $argument:ident: $type:ty)*) $(-> $result:ty)?;)*) => {
-        /// The methods of [`Service`](disruptor_service::Service) that a [`Backend`] has unchanged.
+        /// The methods of [`Service`] that a [`Backend`] has unchanged.
         pub(crate) trait Forwarded {
             $($(#[$doc])* fn $name(&self $(, $argument: $type)*) $(-> $result)?;)*
         }
 
-        impl<D: Declaration> Forwarded for Served<D> {
+        impl<T: HasService> Forwarded for T {
             $(fn $name(&self $(, $argument: $type)*) $(-> $result)? {
-                self.service.$name($($argument),*)
+                self.service().$name($($argument),*)
             })*
         }
     };
@@ -101,7 +104,7 @@ forwarded! {
     fn release_channels(&self, log: &Stream, held: Range<Sequence>) -> Result<bool, Failure>;
 }
 
-/// A [`Served`] service with its types erased.
+/// A served service with its types erased.
 pub(crate) trait Backend: Forwarded + fmt::Debug + Send + Sync {
     fn topology(&self) -> &'static Topology;
     fn stage_infos(&self) -> &'static [StageInfo];

@@ -19,7 +19,7 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
 use super::answers::{Answers, Payer, Turns};
-use super::backend::{Action, Backend, Changed, Connecting, QueryLimits};
+use super::backend::{Action, Backend, Changed, Connecting, HasService, QueryLimits};
 use super::calls::{Calls, TypedCalls};
 use super::contract::{ClientQuery, ClientSchemas, QuerySchemas};
 use super::formats::{Formats, Syntax};
@@ -350,6 +350,12 @@ fn parse_query<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, String> {
 
 fn to_json(sequence: Sequence, reply: &impl Serialize) -> Result<Replied, RequestError> {
     Replied::new(sequence, |text| disruptor_shape::write_json(reply, text))
+}
+
+impl<D: Declaration> HasService for Served<D> {
+    fn service(&self) -> &Service<impl Declaration> {
+        &self.service
+    }
 }
 
 impl<D: Declaration> Backend for Served<D> {

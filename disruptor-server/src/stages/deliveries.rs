@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use disruptor_engine::{Event, PublishError, Sequence};
 
-use super::delivery::{Delivery, Replacement, routed_id};
+use super::delivery::{Delivery, routed_id};
 use super::handler::Failure;
 use super::neighbours::Neighbours;
 use crate::inlet::{Inlet, InletError};
@@ -131,7 +131,7 @@ impl Deliveries {
 
     /// Replaces the data of the events that wait for `target`. `replacements` has one item for each event, in
     /// order. An event whose item is `None` or missing is dropped instead of published.
-    pub(super) fn replace_data(&mut self, target: &str, replacements: Vec<Option<Replacement>>) {
+    pub(super) fn replace_data(&mut self, target: &str, replacements: Vec<Option<Vec<u8>>>) {
         let Some(target) = self.targets.get_mut(target) else { return };
         let mut replacements = replacements.into_iter();
         target.waiting.retain_mut(|delivery| match replacements.next() {

@@ -5,7 +5,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use disruptor_engine::{Attributes, Event, Message};
+use disruptor_engine::{Event, Message};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -28,12 +28,6 @@ pub(crate) struct Delivery {
     causation: String,
 }
 
-/// What a delivery carries instead of its event's data.
-pub(super) struct Replacement {
-    pub(super) data: Vec<u8>,
-    pub(super) is_json: bool,
-}
-
 impl Delivery {
     /// Creates the delivery of an event, with `data` in place of the event's own data.
     pub(super) fn new(source: &str, event: &Event<'_>, data: &[u8], is_json: bool) -> Self {
@@ -50,16 +44,9 @@ impl Delivery {
         }
     }
 
-    /// Replaces the data, and keeps the event's other fields.
-    pub(super) fn replace_data(&mut self, replacement: Replacement) {
-        self.data = replacement.data;
-        self.is_json = replacement.is_json;
-        // The content type, which is stored in `correlation` with the other attributes, describes the old
-        // data. If the new data is JSON, readers correct the type themselves. Otherwise they trust it, so
-        // remove it.
-        if !self.is_json {
-            self.correlation = self.correlation.as_deref().and_then(Attributes::remove_content_type);
-        }
+    /// Replaces the data with JSON, and keeps the event's other fields. Readers correct its content type.
+    pub(super) fn replace_data(&mut self, json: Vec<u8>) {
+        (self.data, self.is_json) = (json, true);
     }
 
     /// Returns the message to publish in the target.

@@ -256,7 +256,7 @@ fn pipelines_are_created_once_and_deleted_with_their_events() {
     let server = start(scratch.path());
     let address = server.address();
     let create = |definition: &str| curl(address, "/api/v1/disruptor", definition);
-    let created = create("name = \"audit\"").expect(201);
+    let created = create(r#"{"name": "audit"}"#).expect(201);
     assert_eq!(created.header("Location"), Some("/api/v1/disruptor/audit"));
     create("name: audit").expect(200);
     create(r#"{"name": "audit", "size": 1024}"#).expect(409);
@@ -625,8 +625,6 @@ fn stages_shape_what_clients_get() {
     assert_eq!((seen.len(), &seen[0]["data"]), (1, &json!({"n": 2})));
     let topology = get(server.address(), "/api/v1/disruptor/flow/topology").expect(200).json();
     assert_eq!(topology["flow"], "< journal -> check -> hide >");
-    let drawing = get(server.address(), "/api/v1/disruptor/flow/topology?format=svg").expect(200);
-    assert!(drawing.text().starts_with("<svg"));
 
     let wrong = "name: flow\nflow: <\n  journal -> chek >\nstages: {check: {filter: .a}}";
     let refused = curl(server.address(), "/api/v1/disruptor", wrong).expect(422).json();

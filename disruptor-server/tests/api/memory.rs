@@ -276,7 +276,7 @@ fn an_archive_whose_window_exceeds_the_budget_is_reported() {
     std::fs::write(&path, b"\x28\xb5\x2f\xfd\x00\x80\x11\0\x001\n").expect("written");
     let input = format!("inputs: {{old: {{file: {{path: '{}'}}}}}}", path.display());
     let server = configure(scratch.path(), "16 MiB", &input).start().expect("started");
-    let has_cause = || status(server.address()).to_string().contains("decompressing needs 128 MiB");
+    let has_cause = || status(server.address()).to_string().contains("decompressing needs 64 MiB");
     until("the input names the cause", has_cause);
 }
 

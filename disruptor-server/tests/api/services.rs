@@ -493,7 +493,6 @@ fn monitoring_shows_the_declared_stages_and_the_snapshot() {
         kinds.map(|(name, kind)| format!("{}: {}", name.unwrap_or("?"), kind.unwrap_or("?"))).collect();
     kinds[1..3].sort();
     assert_eq!(kinds, ["journal: journal", "price: plain", "replicate: replicate", "sum: state"]);
-    assert!(get(address, &format!("{TILL}/topology?format=svg")).expect(200).text().contains(">price<"));
 
     assert_eq!(metric(address, "service_snapshot_sequence{pipeline=\"till\"}"), None);
     build.blocks.store(true, SeqCst);

@@ -198,6 +198,14 @@ fn structured_cloud_events_are_stored_whole_with_their_own_keys() {
 }
 
 #[test]
+fn csv_whose_line_breaks_curl_has_removed_is_refused() {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = start(scratch.path());
+    let refused = call(server.address(), &format!("POST {EVENTS}?format=csv"), &[], b"name,cityAnn,Rome");
+    assert!(refused.expect(400).text().contains("--data-binary"));
+}
+
+#[test]
 fn repeated_cloud_events_in_csv_rows_are_stored_once() {
     let scratch = tempfile::tempdir().expect("a directory");
     let server = start(scratch.path());

@@ -66,10 +66,10 @@ fn program_scores_refuses_and_survives_what_ends_it() {
 }
 
 #[test]
-fn text_loses_the_inputs_type_and_sigterm_is_excused_only_once() {
-    within("a program answers with text", || {
+fn a_response_keeps_the_correlation_and_sigterm_is_excused_only_once() {
+    within("a program answers with JSON", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let kinds = kinds("while read -r line; do case $line in *fatal*) kill $$;; esac; echo done; done");
+        let kinds = kinds("while read -r line; do case $line in *fatal*) kill $$;; esac; echo true; done");
         let scores = create(&scratch.path().join("scores"), "{\"name\": \"scores\"}", &kinds);
         let text =
             "name: orders\nstages: {score: {exec: {program: score, to: scores, attempts: 1, batch: 1}}}";
@@ -84,7 +84,7 @@ fn text_loses_the_inputs_type_and_sigterm_is_excused_only_once() {
         assert_eq!(orders.report().stages[0].failed, 1);
         let mut answers = scores.stream().consumer(Start::First);
         let answer = answers.try_next().expect("readable").expect("an answer");
-        assert_eq!((answer.attributes().count(), answer.correlation()), (0, Some("7")));
+        assert_eq!((answer.is_json(), answer.correlation()), (true, Some("7")));
     });
 }
 
@@ -140,12 +140,16 @@ fn verdicts_may_have_other_fields_unless_the_answer_is_data() {
 
 #[test]
 fn stray_lines_do_not_shift_verdicts() {
-    for batch in [1, 3] {
+    // Behind `cat`, the program always seems to wait for input, so only the line itself gives it away.
+    let noises = [("", r#"{"level": "warn"}"#), ("cat |", "debug"), ("cat |", r#""caf\351""#)];
+    for (batch, (before, noise)) in [1, 3].into_iter().flat_map(|batch| noises.map(|it| (batch, it))) {
         within("stray lines don't shift verdicts", move || {
             let scratch = tempfile::tempdir().expect("a directory");
-            let script = "while read -r order; do case $order in \
-                 *noisy*) echo '{\"level\": \"warn\"}'; sleep 0.1; echo false ;; \
-                 *fraud*) echo false ;; *) echo null ;; esac; done";
+            let script = &format!(
+                "{before} while read -r order; do case $order in \
+                 *noisy*) printf '{noise}\\n'; sleep 0.1; echo false ;; \
+                 *fraud*) echo false ;; *) echo null ;; esac; done"
+            );
             let stage = format!("{{program: score, batch: {batch}, attempts: 1}}");
             let text = format!("name: orders\nstages: {{score: {{exec: {stage}}}}}");
             let orders = create(scratch.path(), &text, &kinds(script));

@@ -154,6 +154,20 @@ fn export_that_is_written_again_adds_only_its_new_events() {
 }
 
 #[test]
+fn a_line_of_text_is_no_json() {
+    within("a line of text is no JSON", || {
+        let mut rig = Rig::new();
+        rig.append("a.log", "1.10\n");
+        rig.start("a.log", "format: text");
+        rig.expect(&["1.10"]);
+        let stream = rig.pipeline.as_ref().expect("started").stream();
+        let mut consumer = stream.consumer(disruptor_engine::Start::First);
+        let event = consumer.try_next().expect("readable").expect("an event");
+        assert_eq!(event.attribute("datacontenttype"), Some("text/plain"));
+    });
+}
+
+#[test]
 fn rotated_file_with_the_same_lines_hides_nothing() {
     within("a rotated file with the same lines hides nothing", || {
         let mut rig = Rig::new();

@@ -189,7 +189,10 @@ fn file_with_a_mistake_waits_for_its_correction() {
         let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
         let input = wait(&pipeline, "the mistake is shown", |input| input.state == InputState::Waiting);
         let error = input.last_error.expect("one");
-        assert!(error.contains("orders.ndjson: line 2, column 6: this isn't JSON"), "{error}");
+        assert!(
+            error.contains("orders.ndjson: line 3, column 1: ") && error.contains("value from line 2"),
+            "{error}"
+        );
         // Editors save by writing a new file.
         fs::write(files.join("new"), "{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n").expect("written");
         fs::rename(files.join("new"), &path).expect("renamed");

@@ -535,6 +535,4 @@ fn topology_is_drawn() {
     let kinds: Vec<_> = topology.stages.iter().map(|stage| stage.kind.as_str()).collect();
     assert_eq!(kinds, ["journal", "file", "filter", "file"]);
     assert!(!topology.text.contains("holds back"), "{}", topology.text);
-    let svg = topology.svg();
-    assert_eq!((svg.matches("<rect").count(), svg.matches("<path d=\"M1").count()), (4, 2), "{svg}");
 }

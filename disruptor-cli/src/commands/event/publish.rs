@@ -32,7 +32,7 @@ The command exits once all events are on the server's disk, and prints the seque
 pub(crate) struct Publish {
     /// The pipeline's name
     pipeline: String,
-    /// The events, as JSON or plain text. With `-` or no events, lines are read from the standard input
+    /// The events, as JSON or plain text. With `-` or no events, JSON is read from the standard input
     #[arg(allow_negative_numbers = true)]
     data: Vec<String>,
     /// A file with NDJSON, a JSON array of events, or CSV with a header; `-` is the standard input

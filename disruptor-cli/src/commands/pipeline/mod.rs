@@ -51,7 +51,7 @@ pub(crate) enum Pipeline {
     /// Draw the stages of a pipeline and their order
     #[command(after_help = "Examples:
   disruptor pipeline graph orders
-  disruptor pipeline graph orders --format svg > orders.svg")]
+  disruptor pipeline graph orders --format dot | dot -Tsvg > orders.svg")]
     Graph {
         /// The pipeline's name
         name: String,
@@ -110,8 +110,6 @@ pub(crate) enum GraphFormat {
     Mermaid,
     /// For Graphviz
     Dot,
-    /// An SVG image
-    Svg,
 }
 
 impl Pipeline {
@@ -157,15 +155,12 @@ impl Pipeline {
                 }
                 Ok(())
             }
-            Self::Graph { name, drawing: GraphFormat::Svg } => {
-                Ok(write!(std::io::stdout().lock(), "{}", client.pipeline(name).picture()?)?)
-            }
             Self::Graph { name, drawing } => {
                 let drawn = client.pipeline(name).topology()?;
                 let text = match drawing {
                     GraphFormat::Mermaid => drawn.mermaid,
                     GraphFormat::Dot => drawn.dot,
-                    _ => drawn.text,
+                    GraphFormat::Text => drawn.text,
                 };
                 Ok(writeln!(std::io::stdout().lock(), "{}", text.trim_end())?)
             }

@@ -113,7 +113,8 @@ impl Table {
                 // more commas than separators.
                 let line_has = |separator: &u8| line.contains(separator);
                 let before = self.options.predecessor.as_ref().and_then(|it| it.separator).filter(line_has);
-                let known = self.options.separator.or(before.filter(|it| *it != b','));
+                let stored = self.options.stored.as_ref().and_then(|it| it.separator).filter(line_has);
+                let known = self.options.separator.or(stored).or(before.filter(|it| *it != b','));
                 let (found, is_complete) = find_separator(&text[..text.len().min(max_bytes)]);
                 if known.is_none() && !is_complete && end < End::Flushed && text.len() <= max_bytes {
                     return Ok(None);
@@ -171,7 +172,8 @@ impl Table {
     }
 }
 
-/// Returns the most frequent separator outside quotes in the first row, and whether that row has ended.
+/// Returns the separator of the first row, and whether that row has ended. Names contain commas but no tabs, so
+/// a tab outside quotes wins, and otherwise the most frequent separator.
 fn find_separator(text: &[u8]) -> (Option<u8>, bool) {
     let mut counts = [0_usize; SEPARATORS.len()];
     // A quote in the middle of a cell, as in `3.5" disks`, is an ordinary character.
@@ -185,7 +187,11 @@ fn find_separator(text: &[u8]) -> (Option<u8>, bool) {
         }
         !is_quoted && matches!(byte, b'\n' | b'\r')
     });
-    let most = SEPARATORS.into_iter().zip(counts).rev().max_by_key(|(_, count)| *count);
+    let most = SEPARATORS
+        .into_iter()
+        .zip(counts)
+        .rev()
+        .max_by_key(|(it, count)| (*it == b'\t' && *count > 0, *count));
     (most.filter(|(_, count)| *count > 0).map(|(separator, _)| separator), end.is_some())
 }
 
@@ -194,7 +200,7 @@ fn header(cells: &[Cell<'_>], options: &CsvOptions) -> Result<Vec<String>, Error
     let mut names: Vec<&str> = cells.iter().map(|cell| cell.text.trim()).collect();
     // Drop empty names at the end, because some programs end each row with a separator.
     while names.pop_if(|name| name.is_empty()).is_some() {}
-    let help = "start the CSV with a header that names each column once";
+    let help = "start the CSV with a header that names each column once, without a title above it";
     let is_number = |name: &&&str| {
         [DecimalMark::Point, DecimalMark::Comma].iter().any(|it| Number::parse(name, *it).is_some())
     };

@@ -256,8 +256,10 @@ impl Columns {
 
     #[cold]
     fn mixed(&self, column: &Column, cell: &str, earlier: ColumnType, kind: ColumnType) -> Error {
+        // Under a title, the real header counts as a row of strings.
+        let title = if earlier == ColumnType::String { "remove any title above the header, " } else { "" };
         let cause = format!("is {}, but an earlier value is {}", kind.described(), earlier.described());
-        let mut help = format!("correct one of them, or add {}", self.typed(column, "string"));
+        let mut help = format!("{title}correct one of them, or add {}", self.typed(column, "string"));
         if [earlier, kind].contains(&ColumnType::Number) {
             help += &format!(", or {}, which reads `n/a` as null", self.typed(column, "number"));
         }

@@ -90,6 +90,10 @@ fn decode_csv(body: &Bytes, mut options: Options, max_bytes: usize) -> Result<Ev
 /// Splits a body into events. `memory` must already cover the body, and grows by what the events need in
 /// addition. Fails if the body is invalid, or the request can't get that much memory.
 pub(super) async fn decode(body: Bytes, layout: &Layout, memory: &mut BodyMemory<'_>) -> Result<Events> {
+    if matches!(layout, Layout::Csv(_)) && memchr::memchr2(b'\n', b'\r', &body).is_none() {
+        let help = "`curl --data` removes line breaks: use `curl --data-binary @FILE`";
+        return Err(Error::no_event().help(help).into());
+    }
     let body_memory = memory.bytes();
     // The decoder may use up to `limit` bytes besides the body. The first attempt runs without reserving
     // them.

@@ -13,11 +13,10 @@ use disruptor_engine::{Event, Outcome, Sequence};
 use serde_json::value::RawValue;
 
 use super::deliveries::Deliveries;
-use super::delivery::Replacement;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::{Check, Context, Environment, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
-use process::{Program, Trouble};
+use process::{Program, Trouble, stray_line};
 
 struct Exec {
     stage: ExecStage,
@@ -101,12 +100,18 @@ impl Exec {
             Some(program) => program,
             none => none.insert(Program::start(&self.command).map_err(cannot_start)?),
         };
-        program.ask(&self.lines, self.events.len(), self.stage.timeout.0)
+        let responses = program.ask(&self.lines, self.events.len(), self.stage.timeout.0)?;
+        // This finds a line of a log even if the program is still working on its real response.
+        let is_response = |line: &[u8]| line.is_empty() || str::from_utf8(line).is_ok() && is_value(line);
+        match responses.split(|byte| *byte == b'\n').find(|line| !is_response(line.trim_ascii())) {
+            None => Ok(responses),
+            Some(line) => Err(Trouble::After(stray_line("a line that isn't JSON", line))),
+        }
     }
 
     /// Records the events that the program has refused. Returns the data to publish for each event, which is
     /// `None` if the response is a refusal, empty or `null`.
-    fn record_responses(&mut self, responses: &[u8]) -> Vec<Option<Replacement>> {
+    fn record_responses(&mut self, responses: &[u8]) -> Vec<Option<Vec<u8>>> {
         let mut to_publish = Vec::new();
         let sent_lines = self.lines[..].split(|byte| *byte == b'\n');
         let responses = responses.split(|byte| *byte == b'\n');
@@ -121,7 +126,7 @@ impl Exec {
             } else if response.is_empty() || response == b"null" {
                 to_publish.push(None);
             } else {
-                to_publish.push(Some(Replacement { data: response.to_vec(), is_json: is_value(response) }));
+                to_publish.push(Some(response.to_vec()));
             }
         }
         to_publish

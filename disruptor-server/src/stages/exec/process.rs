@@ -40,6 +40,11 @@ pub(super) enum Trouble {
     After(String),
 }
 
+pub(super) fn stray_line(what: &str, output: &[u8]) -> String {
+    let output = String::from_utf8_lossy(&output[..output.len().min(200)]);
+    format!("it has written {what}: {:?}; print logs to stderr", output.trim_end())
+}
+
 /// A running program. Dropping this value stops the program.
 #[derive(Debug)]
 pub(super) struct Program {
@@ -145,7 +150,7 @@ impl Program {
                 || it.has_read_all() && (it.input_thread.is_none() || it.is_reading(may_search))
         };
         if !unsent.is_empty() || !self.wait_until(timeout, is_done) {
-            return Err(self.stray_line());
+            return Err(self.surplus());
         }
         self.check_surplus(count, 0)
     }
@@ -159,12 +164,11 @@ impl Program {
     /// Fails if more than `bytes`, or a further line, follow the first `count` lines.
     fn check_surplus(&self, count: usize, bytes: usize) -> Result<(), String> {
         let surplus = self.received.splitn(count + 1, |byte| *byte == b'\n').last().unwrap_or_default();
-        if surplus.len() > bytes || surplus.contains(&b'\n') { Err(self.stray_line()) } else { Ok(()) }
+        if surplus.len() > bytes || surplus.contains(&b'\n') { Err(self.surplus()) } else { Ok(()) }
     }
 
-    fn stray_line(&self) -> String {
-        let output = String::from_utf8_lossy(&self.received[..self.received.len().min(200)]);
-        format!("it has written more lines than it has read: {:?}; print logs to stderr", output.trim_end())
+    fn surplus(&self) -> String {
+        stray_line("more lines than it has read", &self.received)
     }
 
     fn describe(&self, reason: String) -> String {
