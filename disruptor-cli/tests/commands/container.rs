@@ -106,7 +106,7 @@ fn a_pipeline_and_a_group_from_an_image_can_be_deleted() {
 #[test]
 fn a_server_is_ready_with_a_failed_pipeline_but_not_without_a_majority() {
     let [mut a, mut b, mut c] = start_cluster();
-    let is_ready = |server: &Server| get(server.address(), "/health/ready").status == 204;
+    let is_ready = |server: &Server| get(server.address(), "/health/ready").status == 200;
     a.run(&["pipeline", "create", "own", "--consistency", "local"]);
     stop(&mut a);
     fs::write(a.directory.path().join("data/own/pipeline.json"), "damaged").expect("written");
@@ -157,7 +157,7 @@ fn full_disks_on_a_majority_leave_the_servers_ready_and_call_for_no_recovery() {
         third.fill();
         addresses.iter().all(|address| get(*address, "/health").status == 503)
     });
-    until("all are ready", || addresses.iter().all(|address| get(*address, "/health/ready").status == 204));
+    until("all are ready", || addresses.iter().all(|address| get(*address, "/health/ready").status == 200));
     servers[1..].iter_mut().for_each(|(process, _)| process.kill());
     until("a recovery is advised", || publish().contains("cluster recover"));
 }

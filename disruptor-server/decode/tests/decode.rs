@@ -92,7 +92,8 @@ fn a_line_means_the_same_wherever_it_stands() {
 }
 
 #[test]
-fn commas_in_column_names_hide_no_tab() {
+fn commas_in_or_above_column_names_hide_no_separator() {
+    check(Format::Csv, ",,\n\"a\nb\";c\nx;y\n", &[r#"{"a\nb":"x","c":"y"}"#]);
     check(Format::Csv, "a, b\tc, d\nx, y\tz\n", &[r#"{"a, b":"x, y","c, d":"z"}"#]);
 }
 

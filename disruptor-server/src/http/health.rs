@@ -89,16 +89,18 @@ pub(super) async fn live() -> StatusCode {
     get,
     path = "/health/ready",
     tag = "server",
-    responses((status = 204, description = "Clients can be sent to the server")),
+    responses((status = 200, description = "Clients can be sent to the server")),
 )]
 pub(super) async fn ready(State(app): State<Shared>) -> Result<StatusCode> {
-    check_ready(&app).map(|()| StatusCode::NO_CONTENT)
+    check_ready(&app)
 }
 
-pub(super) fn check_ready(app: &Shared) -> Result {
+/// Some load balancers take no status but 200 for success.
+pub(super) fn check_ready(app: &Shared) -> Result<StatusCode> {
     let reason = app.observer.why_not_ready(app.started.elapsed());
-    reason
-        .map_or(Ok(()), |reason| Err(ApiError::later(reason).help("ask another server, and see the alerts")))
+    reason.map_or(Ok(StatusCode::OK), |reason| {
+        Err(ApiError::later(reason).help("ask another server, and see the alerts"))
+    })
 }
 
 fn respond(problems: BTreeMap<String, String>, status: HealthStatus) -> Response {

@@ -14,6 +14,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use axum::Router;
+use axum::http::StatusCode;
 use disruptor_api::Code;
 use disruptor_engine::memory::{Reservation, Use};
 use disruptor_engine::system::Limit;
@@ -176,7 +177,8 @@ fn refusal_response(failure: &ApiError) -> String {
 async fn refuse_and_wait(app: Shared, mut stream: TcpStream, refusal: String) {
     let respond = async {
         let probe = probes::read(&app, &mut stream, PROBE_TIMEOUT).await;
-        let response = if probe == Some(Probe::Live) { probes::success() } else { refusal };
+        let response =
+            if probe == Some(Probe::Live) { probes::success(StatusCode::NO_CONTENT) } else { refusal };
         stream.write_all(response.as_bytes()).await?;
         stream.shutdown().await?;
         // Discard the request. Closing a socket with an unread request resets the connection, and the client
@@ -233,11 +235,11 @@ async fn connect_securely(
     // A request begins with its method, and a handshake with the byte 22 (RFC 8446, section 5.1).
     if first[0].is_ascii_uppercase() {
         let checked = match probes::read(&app, &mut stream, HANDSHAKE_TIMEOUT).await {
-            Some(Probe::Live) => Ok(()),
+            Some(Probe::Live) => Ok(health::live().await),
             Some(Probe::Ready) => health::check_ready(&app),
             None => return,
         };
-        let response = checked.map_or_else(|failure| refusal_response(&failure), |()| probes::success());
+        let response = checked.map_or_else(|failure| refusal_response(&failure), probes::success);
         return respond_and_close(stream, &response);
     }
     let socket = Socket::new(stream);

@@ -399,8 +399,8 @@ fn a_server_with_a_certificate_speaks_https() {
     let _ = stream.read_to_string(&mut answer);
     assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
 
-    for probe in ["/health/live", "/health/ready"] {
-        assert_eq!(get(server.address(), probe).status, 204, "{probe} needs no TLS");
+    for (probe, status) in [("/health/live", 204), ("/health/ready", 200)] {
+        assert_eq!(get(server.address(), probe).status, status, "{probe} needs no TLS");
     }
     let plain = testkit::http::connect(server.address()).expect("connected");
     assert!(testkit::http::call_on(&plain, "GET /health", &[], b"").is_err(), "all else does");

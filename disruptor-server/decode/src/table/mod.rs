@@ -168,6 +168,8 @@ impl Table {
             }
             Some(columns) => columns.write(&cells, json),
         };
+        // An empty row above the header says nothing about the separator.
+        self.reader.take_if(|_| self.columns.is_none());
         result.map(|()| Some(length)).map_err(|error| (locate(error), length))
     }
 }

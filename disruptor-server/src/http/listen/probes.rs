@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use axum::http::Request;
+use axum::http::{Request, StatusCode};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
@@ -24,9 +24,9 @@ pub(super) async fn read(app: &Shared, stream: &mut TcpStream, limit: Duration) 
     Some(probe)
 }
 
-pub(super) fn success() -> String {
+pub(super) fn success(status: StatusCode) -> String {
     let date = httpdate::fmt_http_date(SystemTime::now());
-    format!("HTTP/1.1 204 No Content\r\nDate: {date}\r\nConnection: close\r\n\r\n")
+    format!("HTTP/1.1 {status}\r\nDate: {date}\r\nConnection: close\r\n\r\n")
 }
 
 /// Returns `None` if the head is malformed, cut off, or too large for a probe.
