@@ -61,13 +61,19 @@ impl Cluster {
         if self.new_build().is_none() {
             return;
         }
-        if self.has_spare_voter() || self.unsettled.get().members {
+        if self.has_spare_voter() || self.must_settle_before_deploying() {
             self.settle().await;
         }
         while let Some(server) = self.old_member() {
             self.tell("  the next server gets the new build");
             self.deploy(server, false).await.expect("it has the old build");
         }
+    }
+
+    /// A leader that has lost its files may have taken the only record of its last results. The service then
+    /// waits for an operator, unless a server with the old build takes over.
+    pub(super) fn must_settle_before_deploying(&self) -> bool {
+        self.unsettled.get().members || self.members().iter().any(|it| it.is_impaired())
     }
 
     /// Whether a server that is absent for some seconds loses its vote.

@@ -44,9 +44,8 @@ impl Cluster {
             | Action::Wipe { server }
             | Action::MoveOut { server, .. }
             | Action::Copy { to: server, .. } => is_too_much(server) || unsettled.members || unsettled.voters,
-            Action::Leave { .. } | Action::Rename { .. } | Action::Move { .. } | Action::Deploy { .. } => {
-                unsettled.members
-            }
+            Action::Leave { .. } | Action::Rename { .. } | Action::Move { .. } => unsettled.members,
+            Action::Deploy { .. } => self.must_settle_before_deploying(),
             Action::Recover { .. } => {
                 unsettled.members || unsettled.definitions || self.members().iter().any(|it| it.is_impaired())
             }
