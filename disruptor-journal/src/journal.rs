@@ -213,10 +213,11 @@ impl Journal {
 
     /// Whether a replica, which [defers its retention](Options::defer_retention), should accept no new
     /// events. It must still store the events in flight, and the decision to remove old ones. So it
-    /// needs as much room again as it [leaves free](Options::leave_free), or a quarter of a small disk.
+    /// needs as much room again as it [leaves free](Options::leave_free), or a quarter of a small disk,
+    /// besides the `waiting_bytes` that it hasn't appended yet.
     #[must_use]
-    pub fn is_disk_nearly_full(&self) -> bool {
-        SegmentFactory::new(&self.options, &self.directory, self.journal).lacks_headroom(0)
+    pub fn is_disk_nearly_full(&self, waiting_bytes: u64) -> bool {
+        SegmentFactory::new(&self.options, &self.directory, self.journal).lacks_headroom(waiting_bytes)
     }
 
     /// Says when the next event has happened, so that [`Retention::Age`] counts from then, and not from when it

@@ -387,7 +387,7 @@ impl Stream {
         let lacks_room = self.core.unwritten.as_ref().is_some_and(Unwritten::lacks_room);
         match &*self.core.state() {
             State::Unavailable(reason) => Some(reason.clone()),
-            State::Open(_) if lacks_room => Some(system::DISK_IS_FULL.to_owned()),
+            State::Open(_) | State::Waking if lacks_room => Some(system::DISK_IS_FULL.to_owned()),
             _ => None,
         }
     }

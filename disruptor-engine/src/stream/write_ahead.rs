@@ -31,6 +31,7 @@ use disruptor_runtime::Sequence;
 
 use super::batch::Batch;
 use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
+use super::state::State;
 use super::{Stream, StreamCore, wait, wait_until};
 use crate::envelope::Event;
 use crate::lock::lock;
@@ -602,6 +603,20 @@ impl WriteAhead {
     #[must_use]
     pub fn lacks_room(&self) -> bool {
         self.unwritten().lacks_room()
+    }
+
+    /// Makes an idle stream [lack room](Self::lacks_room) until its writer has looked at the disk.
+    pub fn assume_full_disk(&self) {
+        let core = &self.core;
+        let mut state = core.state();
+        if matches!(*state, State::Idle(_)) {
+            // This comes before the writer starts, so that the writer has the last word.
+            self.unwritten().set_lacks_room(true);
+            let is_for_publisher = false;
+            if core.wake_if_idle(&mut state, is_for_publisher).is_err() {
+                self.unwritten().set_lacks_room(false);
+            }
+        }
     }
 
     /// Returns the size of the events that only the log has.

@@ -147,7 +147,7 @@ impl StreamCore {
         let queue = match &self.unwritten {
             // The write-ahead log can be ahead of the journal, so the queue begins where that log ends.
             Some(unwritten) => {
-                unwritten.set_lacks_room(journal.is_disk_nearly_full());
+                unwritten.set_lacks_room(journal.is_disk_nearly_full(unwritten.bytes() as u64));
                 unwritten.open_queue(create)
             }
             None => create(journal.next_sequence()),
@@ -380,7 +380,10 @@ impl Writer {
         if let Some(end) = end {
             self.append_committed(&batches, end)?;
         }
-        unwritten.set_lacks_room(self.journal.is_disk_nearly_full());
+        // The log is often some megabytes ahead, and the journal must take those too.
+        let written_bytes: usize = batches.iter().map(|batch| batch.size()).sum();
+        let waiting_bytes = unwritten.bytes().saturating_sub(written_bytes);
+        unwritten.set_lacks_room(self.journal.is_disk_nearly_full(waiting_bytes as u64));
         let Some(end) = end else { return Ok(taken) };
         // Keep the batches in the window, the cache that live consumers read.
         if self.core.has_live_consumers() {

@@ -90,6 +90,8 @@ pub(super) struct Group {
     log_queue: Vec<String>,
     /// The damage that the next opening must repair.
     unhealed: Option<Unhealed>,
+    /// Whether the last run has ended with a journal that took no events.
+    lacked_room: bool,
     status_publisher: StatusPublisher,
     _count: Counted,
 }
@@ -133,6 +135,7 @@ impl Group {
             wishes: Wishes::default(),
             log_queue: Vec::new(),
             unhealed: None,
+            lacked_room: false,
             status_publisher,
             _count,
         }

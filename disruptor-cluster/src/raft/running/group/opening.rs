@@ -55,10 +55,16 @@ impl Group {
         let disk_id = node.storage.identity.disk.subscribe();
         let store = self.open_files(repair).await?;
         self.report_unhealed_damage(&store);
+        // A stream opens idle, and knows nothing of its disk. If it claimed to have room, the leader would
+        // accept events until they left no room for the entry that frees some.
+        if self.lacked_room {
+            store.machine.stream.assume_full_disk();
+        }
         let result = match self.begin_run(&node, &store, requested_repair, disk_id).await {
             Ok(run) => self.run_to_end(run).await,
             Err(error) => Err(error),
         };
+        self.lacked_room = store.stream.unavailable().is_some();
         self.close_files(store).await;
         result
     }
@@ -247,8 +253,8 @@ impl Group {
         );
         let raft = Box::pin(Raft::new(store.replica, Arc::clone(config), network, log, machine.clone()));
         let raft = raft.await.map_err(|error| io::Error::other(format!("replication has failed {error}")))?;
-        // The report says how fit the replica is to lead. Its journal is assumed to have room at first.
-        let report = Report { replica: store.replica, has_room: true, ..Report::default() };
+        let has_room = store.stream.unavailable().is_none();
+        let report = Report { replica: store.replica, has_room, ..Report::default() };
         Ok(Replica {
             endpoint: Arc::clone(endpoint),
             turns: Arc::clone(turns),
