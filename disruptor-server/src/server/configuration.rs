@@ -18,7 +18,7 @@ impl Builder {
     /// Checks the configuration without starting a server, and without looking up any host name.
     ///
     /// # Errors
-    /// Returns [`Error::Config`] with every error, its location and a hint.
+    /// Returns [`Error::Config`](crate::Error::Config) with every error, its location and a hint.
     pub fn check(&self) -> Result {
         // `read_config` expects the services in `builder.kinds`. Put them there as a start would, but in a
         // copy of the builder.

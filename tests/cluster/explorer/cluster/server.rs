@@ -337,7 +337,14 @@ impl Cluster {
         }
         if self.setup.configured {
             let streams = self.model.borrow().streams();
-            config["pipelines"] = streams.iter().map(|name| self.definition(name)).collect();
+            let mut entries: Vec<_> = streams.iter().map(|name| self.definition(name)).collect();
+            // An entry can't convert a local pipeline, so the operator leaves that to `cluster replicate`.
+            if self.setup.servers == 1 && self.is_replicated.get() {
+                for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
+                    entry.remove("consistency");
+                }
+            }
+            config["pipelines"] = entries.into();
         }
         if let Some(retention) = &self.setup.log_retention {
             let logs = self.service.iter().flat_map(Service::and_partner);
