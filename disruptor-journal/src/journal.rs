@@ -232,12 +232,18 @@ impl Journal {
             expiry.date(time(), self.writer.is_idle(), self.writer.next() == self.joined_with);
         let newest = expiry.newest;
         if begins_period && self.failed.is_none() {
-            self.commit()?;
-            let last_written = (!self.writer.segment_events().is_empty()).then(|| Now::read().latest());
-            self.writer.expire(last_written).map_err(|error| self.fails(error))?;
+            self.end_period()?;
         }
         self.writer.newest = newest;
         Ok(())
+    }
+
+    /// Seals the segment, so that its events can expire without waiting for later ones.
+    #[cold]
+    fn end_period(&mut self) -> Result<(), Error> {
+        self.commit()?;
+        let last_written = (!self.writer.segment_events().is_empty()).then(|| Now::read().latest());
+        self.writer.expire(last_written).map_err(|error| self.fails(error))
     }
 
     /// Appends an event. If `end_of_batch` is true, the batch is written and synced. When the call returns,

@@ -34,6 +34,7 @@ impl<R> Pending<R> {
     }
 
     /// Returns true if the outcome has arrived, so that [`wait`](Self::wait) won't block.
+    #[inline]
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let Some(slot) = self.slot.filter(|_| !self.connection.maker.is_ancestor()) else { return true };

@@ -44,7 +44,7 @@ pub(super) fn journal_options(options: &Options) -> disruptor_journal::Options {
 ///
 /// - `is_joined` ties the event to the next one, so that a crash keeps both or neither.
 /// - `is_last` ends the batch and syncs the journal. It is ignored if `is_joined` is set.
-#[inline]
+#[inline(always)]
 pub(crate) fn append_event(
     journal: &mut Journal,
     event: &[u8],

@@ -142,6 +142,11 @@ impl Window {
     /// Returns the batch with this event, if it is in memory.
     pub(crate) fn find(&self, sequence: Sequence) -> Option<Arc<Batch>> {
         let batches = self.batches.read().unwrap_or_else(PoisonError::into_inner);
+        // A live consumer wants the newest batch, and each step of a search would miss the processor's cache.
+        let newest = batches.list.back()?;
+        if newest.first() <= sequence {
+            return (sequence < newest.end()).then(|| Arc::clone(newest));
+        }
         let index = batches.list.partition_point(|batch| batch.end() <= sequence);
         batches.list.get(index).filter(|batch| batch.first() <= sequence).cloned()
     }
