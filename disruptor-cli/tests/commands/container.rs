@@ -145,12 +145,14 @@ fn full_disks_on_a_majority_leave_the_servers_ready_and_call_for_no_recovery() {
             testkit::http::call(addresses[0], request, &["Content-Type: text/plain"], event.as_bytes());
         String::from_utf8_lossy(&response.body).into_owned()
     };
-    until("the replicas are missed", || {
+    // If both standbys report their disks before a write fails, the leader stays, and names them.
+    let reasons = ["too few replicas respond", "are full: b, c", "are full: c, b"];
+    until("the full disks stop the events", || {
         second.fill();
         third.fill();
         let response = publish();
         assert!(!response.contains("cluster recover"), "{response}");
-        response.contains("too few replicas respond")
+        reasons.iter().any(|reason| response.contains(reason))
     });
     until("none is healthy", || {
         second.fill();
