@@ -112,7 +112,7 @@ impl<D: Declaration> Service<D> {
 
     /// Calls the service from a task: see [`Request::call_async`].
     pub async fn call_async(&self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
-        self.request().call_async(input).await
+        self.request().start_call(input).await
     }
 
     /// Starts a call without waiting for the reply: see [`Request::send`].

@@ -5,7 +5,7 @@
 //! | `gate` | admits calls to the log. Begin here |
 //! | `callers` | who waits for which reply |
 //! | `pending` | the handle with which a caller waits |
-//! | `alarm` | wakes a waiting task at its deadline |
+//! | `tasks` | wakes a waiting task at its deadline |
 //! | `clients` | numbered calls, and the replies that their clients haven't acknowledged |
 //! | `retry` | recognises a retry whose bytes differ from those of the first call |
 

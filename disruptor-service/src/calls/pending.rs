@@ -3,7 +3,6 @@
 //! Calls with consecutive sequences share one block of answers. So a call allocates nothing, and the
 //! collector takes one lock for all of them.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -70,9 +69,6 @@ struct Block<T> {
     /// The threads that wait, each with the index of its call.
     threads: Vec<(usize, Thread)>,
     tasks: Option<Tasks>,
-    /// The tasks that have their outcomes, and that nobody has woken yet. The first of them to run wakes the
-    /// rest. That is cheaper on their own thread, which would otherwise go to sleep again after each task.
-    unwoken: VecDeque<Option<Waker>>,
     /// When the block stopped taking calls. A timeout counts from then, unless its caller has begun to wait
     /// earlier.
     timeouts_started_at: Option<Instant>,
@@ -135,7 +131,6 @@ impl<T> Promise<T> {
             errors: Vec::new(),
             threads: Vec::new(),
             tasks: None,
-            unwoken: VecDeque::new(),
             timeouts_started_at: None,
         };
         Self { block: Arc::new(Mutex::new(block)), added_calls: 0, settled_calls: 0 }
@@ -201,15 +196,10 @@ impl<T> Promise<T> {
         } else {
             block.threads.extract_if(.., |(index, _)| *index < self.settled_calls).collect()
         };
-        // Only this method leaves tasks there, and it wakes them all.
-        block.unwoken = block.tasks.as_mut().map(|tasks| tasks.take(calls).into()).unwrap_or_default();
-        let mut next = block.unwoken.pop_front();
+        let tasks = block.tasks.as_mut().map(|tasks| tasks.take(calls)).unwrap_or_default();
         drop(block);
         threads.into_iter().for_each(|(_, thread)| thread.unpark());
-        while let Some(task) = next {
-            task.into_iter().for_each(Waker::wake);
-            next = lock(&self.block).unwoken.pop_front();
-        }
+        tasks.into_iter().flatten().for_each(Waker::wake);
     }
 }
 
@@ -268,9 +258,6 @@ impl<T> Future for Pending<T> {
         let Self { block, index, deadline } = self.get_mut();
         let mut block = lock(block);
         if let Some(outcome) = block.take(*index) {
-            let others = std::mem::take(&mut block.unwoken);
-            drop(block);
-            others.into_iter().flatten().for_each(Waker::wake);
             return Poll::Ready(outcome);
         }
         // Replace a timeout with a fixed time, so that a later poll doesn't restart it.

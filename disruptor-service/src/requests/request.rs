@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use disruptor_journal::{EncodeBuffer, Sequence};
 use event_listener::{EventListener, Listener};
 use futures_timer::Delay;
+use futures_util::future::Either;
 
 use crate::base::declaration::{Declaration, Keeps};
 use crate::base::error::CallError;
@@ -156,16 +157,28 @@ impl<'a, D: Declaration> Request<'a, D> {
 
     /// Like [`call`](Self::call), for a task on any executor.
     pub async fn call_async(self, input: &D::Input) -> Result<Answer<D::Reply>, CallError> {
-        self.check_own_effect()?;
-        let sent = BUFFER.with_borrow_mut(|buffer| {
-            let input = encode_input::<D>(buffer, input).map_err(invalid)?;
-            Ok::<_, CallError>(self.try_send_without_id(input).ok_or_else(|| input.to_vec()))
-        })?;
-        match sent {
-            Ok(pending) => pending.await,
-            // The box keeps the usual call's future small.
-            Err(input) => Box::pin(self.call_checked_async(&input)).await,
-        }
+        self.start_call(input).await
+    }
+
+    /// Tries at once to send a call, and returns the future of its outcome. That future is small, because
+    /// with thousands of tasks, each of its cache lines is a miss.
+    #[inline]
+    pub(crate) fn start_call(
+        self,
+        input: &D::Input,
+    ) -> impl Future<Output = Result<Answer<D::Reply>, CallError>> + use<'a, D> {
+        let sent = self.check_own_effect().and_then(|()| {
+            BUFFER.with_borrow_mut(|buffer| {
+                let input = encode_input::<D>(buffer, input).map_err(invalid)?;
+                Ok(self.try_send_without_id(input).ok_or_else(|| input.to_vec()))
+            })
+        });
+        let unsent = match sent {
+            Ok(Ok(pending)) => return Either::Left(pending),
+            Ok(Err(input)) => Ok(input),
+            Err(error) => Err(error),
+        };
+        Either::Right(Box::pin(async move { self.call_checked_async(&unsent?).await }))
     }
 
     /// Like [`call_async`](Self::call_async), for an input that is already encoded.
