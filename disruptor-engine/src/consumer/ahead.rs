@@ -29,12 +29,6 @@ impl Consumer {
         self.core.unwritten.iter().for_each(|unwritten| unwritten.announce_syncs());
     }
 
-    /// Chooses whether the journal's thread polls briefly for the next events before it sleeps.
-    pub fn let_writer_poll(&self, polls: bool) {
-        // Relaxed: the flag guards no data.
-        self.core.writer_polls.store(polls, Ordering::Relaxed);
-    }
-
     /// Returns the sequences below which events are committed, and below which they are on the disk.
     #[must_use]
     #[inline]

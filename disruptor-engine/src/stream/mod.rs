@@ -156,8 +156,6 @@ pub(crate) struct StreamCore {
     indexer: lookup::Indexer,
     in_flight: in_flight::InFlight,
     has_lingered: waits::HasLingered,
-    /// Whether the journal's thread polls briefly before it sleeps.
-    pub(crate) writer_polls: AtomicBool,
     clock: std::sync::OnceLock<Arc<SteadyClock>>,
     latencies: latency::Latencies,
     recent_times: Mutex<times::RecentTimes>,

@@ -214,7 +214,6 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
         indexer: Default::default(),
         in_flight: Default::default(),
         has_lingered: Default::default(),
-        writer_polls: false.into(),
         clock: Default::default(),
         latencies: Default::default(),
         recent_times: Mutex::default(),

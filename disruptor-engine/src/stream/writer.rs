@@ -14,12 +14,10 @@
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 use disruptor_journal::{Journal, Retention, Tail};
-use disruptor_runtime::__private::BriefPolling;
 use disruptor_runtime::Sequence;
 
 use super::batch::Batch;
@@ -49,7 +47,6 @@ pub(super) struct Writer {
     /// The events that are being written. Between two writes, it has the buffers for the next events.
     waiting: Waiting,
     index_trigger: UpdateTrigger,
-    polling: BriefPolling,
     /// The part of the memory budget that the queue and the journal use.
     running_memory: Reservation,
 }
@@ -167,7 +164,6 @@ impl StreamCore {
             journal: Box::new(journal),
             waiting: Waiting::default(),
             index_trigger: UpdateTrigger::default(),
-            polling: BriefPolling::default(),
             running_memory,
         }
     }
@@ -276,11 +272,7 @@ impl Writer {
         if !consumers_keep_up {
             return Ok(Taken::Nothing);
         }
-        // Relaxed: the flag guards no data.
-        let polls = core.writer_polls.load(Ordering::Relaxed);
-        let timed = polls.then(|| self.polling.poll(|| self.queue.is_urgent()));
         let taken = self.queue.take(&mut self.waiting, core.options.wait, deadline);
-        drop(timed);
         if matches!(taken, Taken::Events) {
             self.write_waiting()?;
         }

@@ -66,6 +66,7 @@ pub(super) struct Feeder<D: Declaration> {
     pub(super) wait: WaitStrategy,
     /// `None` if the service has chosen its `wait`.
     pub(super) polling: Option<BriefPolling>,
+    pub(super) pace: Pace,
     pub(super) replicate: Replicate,
     pub(super) sequencer: Sequencer<D>,
     pub(super) handle: Arc<RunHandle>,
@@ -184,7 +185,6 @@ impl<D: Declaration> Feeder<D> {
     pub(super) fn run(mut self, mut feed: Box<dyn Feed<D::Event>>, mut guests: Option<&mut Guests<'_>>) {
         // Let the consumer also return entries that are synced, but not committed yet.
         self.consumer.read_ahead();
-        self.consumer.let_writer_poll(self.polling.is_some());
         if self.replicate.is_in_ring() {
             self.consumer.wake_at_syncs();
         }
@@ -224,7 +224,8 @@ impl<D: Declaration> Feeder<D> {
     #[inline]
     fn wait_for_log(&mut self, is_ready: impl Fn((Sequence, Sequence)) -> bool) -> bool {
         // No caller waits for a standby's stages.
-        let polling = self.polling.as_mut().filter(|_| self.handle.ports.is_live.get());
+        let may_poll = self.pace.is_light() && self.handle.ports.is_live.get();
+        let polling = self.polling.as_mut().filter(|_| may_poll);
         let _timed = polling
             .map(|it| it.poll(|| is_ready(self.consumer.ends()) || self.handle.is_feeder_interrupted()));
         let became_ready = self.consumer.wait_until(self.wait, is_ready);
@@ -245,7 +246,6 @@ impl<D: Declaration> Feeder<D> {
         guests: &mut Option<&mut Guests<'_>>,
     ) -> Result<(), RunError> {
         let half_ring = (self.handle.monitor.ring_size() / 2).max(1);
-        let mut pace = Pace::default();
         loop {
             // Clear this before taking the requests, so that any later request interrupts the wait below.
             self.handle.clear_feeder_interrupt();
@@ -278,13 +278,13 @@ impl<D: Declaration> Feeder<D> {
                 }
             };
             if waiting_entries == 0 {
-                pace.note_caught_up();
+                self.pace.note_caught_up(self.replicate.published_slots);
                 self.wait_for_work(committed)?;
             } else if let Some(count) = awaited_slots {
                 if !feed.change_free_slots(count, &[], |_| {}) {
                     return Ok(());
                 }
-            } else if !self.publish_turn(feed, &mut pace, waiting_entries, half_ring)? {
+            } else if !self.publish_turn(feed, waiting_entries, half_ring)? {
                 return Ok(());
             }
         }
@@ -401,11 +401,10 @@ impl<D: Declaration> Feeder<D> {
     fn publish_turn(
         &mut self,
         feed: &mut dyn Feed<D::Event>,
-        pace: &mut Pace,
         waiting: usize,
         half_ring: usize,
     ) -> Result<bool, RunError> {
-        let turn = pace.next_turn(self.role(), Instant::now);
+        let turn = self.pace.next_turn(self.role(), Instant::now);
         // Uncommitted entries may occupy up to half of the ring, and only this thread can release their
         // slots. A larger batch than the other half could wait for those slots forever.
         let batch_limit = turn.max_entries.min(half_ring).min(self.affordable_entries()?);

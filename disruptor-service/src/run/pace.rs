@@ -1,10 +1,12 @@
-//! Decides how many entries the feeder publishes at a time.
+//! Decides how many entries the feeder publishes at a time, and whether it polls for more.
 //!
 //! With few cores, the feeder runs the stages, and the replies of a batch leave together. So large batches
 //! make the calls travel as one convoy, in which the connection, the disk and the stages take turns instead
 //! of overlapping.
 
 use std::time::{Duration, Instant};
+
+use disruptor_journal::Sequence;
 
 /// While the stages handle the next batch of this size, the callers of the last one already send new calls.
 const LIVE_ENTRIES: usize = 256;
@@ -20,6 +22,10 @@ const STANDBY_ENTRIES: usize = 64;
 /// Yielding to busy threads can take long, so a standby stops doing that when it has been behind for this
 /// time.
 const MAX_YIELDING_TIME: Duration = Duration::from_millis(20);
+
+/// With this many entries between two waits, the caller and the connection have work for more than one core.
+/// The kernel takes a polling thread's core for busy, and would run them all on the others.
+const HEAVY_ENTRIES: Sequence = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
@@ -41,6 +47,9 @@ pub(super) struct Turn {
 #[derive(Default)]
 pub(super) struct Pace {
     behind_since: Option<Instant>,
+    /// How many slots the feeder had published when it last caught up, and how many of them were new then.
+    caught_up_at: Sequence,
+    last_burst: Sequence,
 }
 
 impl Pace {
@@ -66,8 +75,16 @@ impl Pace {
 
     /// Records that no entries are waiting for the feeder. A standby that had stopped yielding then yields
     /// again.
-    pub(super) fn note_caught_up(&mut self) {
+    pub(super) fn note_caught_up(&mut self, published_slots: Sequence) {
         self.behind_since = None;
+        if published_slots > self.caught_up_at {
+            self.last_burst = published_slots - std::mem::replace(&mut self.caught_up_at, published_slots);
+        }
+    }
+
+    /// Whether so few entries arrive together that polling for the next ones is worth a core.
+    pub(super) fn is_light(&self) -> bool {
+        self.last_burst < HEAVY_ENTRIES
     }
 }
 
@@ -85,7 +102,17 @@ mod tests {
             pace.next_turn(Role::Standby, || later),
             Turn { max_entries: BULK_ENTRIES, yields: false }
         );
-        pace.note_caught_up();
+        pace.note_caught_up(0);
         assert!(pace.next_turn(Role::Standby, || later).yields);
+    }
+
+    #[test]
+    fn a_load_is_heavy_from_a_large_burst_until_a_small_one() {
+        let mut pace = Pace::default();
+        let is_light = [1, 2, 1_000, 1_000, 1_064, 1_065].map(|published_slots| {
+            pace.note_caught_up(published_slots);
+            pace.is_light()
+        });
+        assert_eq!(is_light, [true, true, false, false, false, true]);
     }
 }

@@ -532,6 +532,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             consumer,
             wait: placement.wait.unwrap_or_default(),
             polling: placement.wait.is_none().then(Default::default),
+            pace: Default::default(),
             replicate,
             sequencer,
             handle: Arc::clone(&writer.handle),

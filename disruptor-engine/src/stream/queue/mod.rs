@@ -377,7 +377,7 @@ impl Queue {
 
     /// Whether the journal's thread must take the waiting events now, or notice that the queue is closed.
     #[inline]
-    pub(super) fn is_urgent(&self) -> bool {
+    fn is_urgent(&self) -> bool {
         // Relaxed: the flag only tells the journal's thread to take the lock.
         self.is_urgent.load(Ordering::Relaxed)
     }
