@@ -89,6 +89,9 @@ fn a_group_goes_on_while_its_dead_letters_have_no_room() {
     let group = stream.create_group("work", &options, Start::First).expect("created");
     assert_eq!(group.pull(3).expect("pulled").sequences(), [0, 1, 2]);
     group.reject(&[1], None, "no").expect("there is room for this one");
+    // A segment that runs out of space while it is prepared is deleted, which would make room again.
+    let prepared = disk.0.join("journal/00000000000000000003.segment");
+    until("the next segment is prepared", || prepared.exists());
     disk.fill();
     assert!(group.reject(&[0], None, "no").is_err());
     assert!(group.ack(&[2, 0], None).expect("the group goes on").is_empty());
