@@ -140,8 +140,8 @@ fn verdicts_may_have_other_fields_unless_the_answer_is_data() {
 
 #[test]
 fn stray_lines_do_not_shift_verdicts() {
-    // Behind `cat`, the program always seems to wait for input, so only the line itself gives it away.
-    let noises = [("", r#"{"level": "warn"}"#), ("cat |", "debug"), ("cat |", r#""caf\351""#)];
+    let json = r#"{"level": "warn"}"#;
+    let noises = [("", json), ("cat |", json), ("cat |", "debug"), ("cat |", r#""caf\351""#)];
     for (batch, (before, noise)) in [1, 3].into_iter().flat_map(|batch| noises.map(|it| (batch, it))) {
         within("stray lines don't shift verdicts", move || {
             let scratch = tempfile::tempdir().expect("a directory");

@@ -1,14 +1,13 @@
 //! Pipes events to a program, which responds with one line per event.
 
+mod idle;
 mod process;
-mod reader;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::BytesMut;
 use disruptor_api::{ExecStage, Secret};
-use disruptor_decode::is_value;
 use disruptor_engine::{Event, Outcome, Sequence};
 use serde_json::value::RawValue;
 
@@ -16,7 +15,7 @@ use super::deliveries::Deliveries;
 use super::handler::{Failure, Handler, Recipe, Taken};
 use super::{Check, Context, Environment, Kind, MAX_BATCH_BYTES};
 use crate::lines::{Frame, Writer};
-use process::{Program, Trouble, stray_line};
+use process::{Program, Trouble};
 
 struct Exec {
     stage: ExecStage,
@@ -98,15 +97,9 @@ impl Exec {
         let cannot_start = |error| Trouble::Before(format!("it can't be started: {error}"));
         let program = match &mut self.program {
             Some(program) => program,
-            none => none.insert(Program::start(&self.command).map_err(cannot_start)?),
+            none => none.insert(Program::start(&self.command, self.stage.envelope).map_err(cannot_start)?),
         };
-        let responses = program.ask(&self.lines, self.events.len(), self.stage.timeout.0)?;
-        // This finds a line of a log even if the program is still working on its real response.
-        let is_response = |line: &[u8]| line.is_empty() || str::from_utf8(line).is_ok() && is_value(line);
-        match responses.split(|byte| *byte == b'\n').find(|line| !is_response(line.trim_ascii())) {
-            None => Ok(responses),
-            Some(line) => Err(Trouble::After(stray_line("a line that isn't JSON", line))),
-        }
+        program.ask(&self.lines, &self.events, self.stage.timeout.0)
     }
 
     /// Records the events that the program has refused. Returns the data to publish for each event, which is

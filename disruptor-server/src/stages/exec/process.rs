@@ -1,7 +1,7 @@
 //! A child process that reads lines, and writes one response line for each.
 //!
-//! Responses are matched to lines only by their order, so a stray line would shift them. They therefore count
-//! only once the program waits for input again, and has written nothing else.
+//! A stray line can look like a response, so responses count only once no real one can follow: if they name
+//! their events, if the program is idle, or if it has been silent for the whole timeout.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
@@ -10,17 +10,21 @@ use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
+use disruptor_decode::is_value;
+use disruptor_engine::Sequence;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::ioctl_fionread;
 use rustix::process::{Pid, Signal, kill_process_group};
+use serde::Deserialize;
+use serde_json::value::RawValue;
 
-use super::reader::InputThread;
+use super::idle::is_idle;
 
 /// The maximum total size of the responses to a batch.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
-/// How long a program may take to exit after its input is closed, and to read on after its first byte.
+/// How long a program may take to exit after its input is closed.
 const GRACE_TIME: Duration = Duration::from_secs(1);
 
 /// Nothing signals that a program reads. That usually takes microseconds, so a wait first yields this often,
@@ -31,6 +35,19 @@ const TICK: Duration = Duration::from_millis(1);
 /// The environment variables that programs inherit. Other variables could contain the server's secrets.
 const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER"];
 
+const NOT_IDLE: &str = "it doesn't just wait for input, so a stray line could pass for a response. If it has an \
+    event loop or timers, as in Node.js, Java or Go, set `envelope: true` and respond with \
+    {\"sequence\": N, \"response\": …}. If it is slow to start, raise `timeout`";
+
+/// A response that names its event.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Named<'a> {
+    sequence: Sequence,
+    #[serde(borrow)]
+    response: &'a RawValue,
+}
+
 /// Why a program didn't respond.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trouble {
@@ -40,7 +57,7 @@ pub(super) enum Trouble {
     After(String),
 }
 
-pub(super) fn stray_line(what: &str, output: &[u8]) -> String {
+fn stray_line(what: &str, output: &[u8]) -> String {
     let output = String::from_utf8_lossy(&output[..output.len().min(200)]);
     format!("it has written {what}: {:?}; print logs to stderr", output.trim_end())
 }
@@ -55,14 +72,16 @@ pub(super) struct Program {
     received: Vec<u8>,
     has_closed_output: bool,
     last_error_line: String,
-    /// `None` for a program that never blocks in a read, because it has an event loop.
-    input_thread: Option<InputThread>,
+    /// Whether the program is told the sequences of its events.
+    may_name: bool,
     is_new: bool,
+    /// Whether its last responses were named, or left it idle.
+    has_caught_up: bool,
 }
 
 impl Program {
     /// Starts a program. `command` is the program and its arguments.
-    pub(super) fn start(command: &[String]) -> io::Result<Self> {
+    pub(super) fn start(command: &[String], may_name: bool) -> io::Result<Self> {
         let (program, arguments) = command.split_first().ok_or(ErrorKind::NotFound)?;
         let mut child = Command::new(program)
             .args(arguments)
@@ -89,37 +108,39 @@ impl Program {
             received: Vec::new(),
             has_closed_output: false,
             last_error_line: String::new(),
-            input_thread: None,
+            may_name,
             is_new: true,
+            has_caught_up: false,
         })
     }
 
-    /// Sends `count` lines, and returns as many. `timeout` applies to each response.
+    /// Sends the `lines` of `events`, and returns a line for each. `timeout` applies to each response.
     pub(super) fn ask(
         &mut self,
         mut lines: &[u8],
-        count: usize,
+        events: &[Sequence],
         timeout: Duration,
     ) -> Result<Vec<u8>, Trouble> {
         self.begin(&mut lines, timeout).map_err(|reason| Trouble::Before(self.describe(reason)))?;
-        self.exchange(lines, count, timeout).map_err(|reason| Trouble::After(self.describe(reason)))?;
-        Ok(mem::take(&mut self.received))
+        let responses =
+            self.exchange(lines, events.len(), timeout).and_then(|()| self.confirm(events, timeout));
+        responses.map_err(|reason| Trouble::After(self.describe(reason)))
     }
 
     /// Fails unless the program is ready for `lines`, and has written nothing since its last responses.
     fn begin(&mut self, lines: &mut &[u8], timeout: Duration) -> Result<(), String> {
-        // Without a thread to watch, the program shows that it has started, or has finished its last batch,
-        // by taking the first byte.
-        let sent_bytes =
-            if self.input_thread.is_none() && lines[0] != b'\n' { self.send(&lines[..1]) } else { 0 };
-        *lines = &lines[sent_bytes..];
-        if !self.wait_until(timeout, |it, _| it.has_read_all()) {
-            return Err(
-                "it doesn't read its input; raise `timeout` if it takes that long to start".to_owned()
-            );
-        }
-        if mem::take(&mut self.is_new) {
-            self.wait_until(GRACE_TIME, Self::is_reading);
+        let mut sent_bytes = 0;
+        if mem::take(&mut self.is_new) && self.may_name {
+            // It need never be idle, so it shows that it has started by taking the first byte.
+            sent_bytes = self.send(&lines[..1]);
+            *lines = &lines[sent_bytes..];
+            if !self.wait_until(timeout, Self::has_read_all) {
+                return Err("it doesn't read its input; raise `timeout` if it is slow to start".to_owned());
+            }
+        } else if self.has_caught_up {
+            self.receive(Duration::ZERO, false);
+        } else if !self.wait_until(timeout, Self::is_idle) {
+            return Err(NOT_IDLE.to_owned());
         }
         // A program such as `cat` may have echoed that byte.
         self.check_surplus(0, sent_bytes)?;
@@ -145,14 +166,38 @@ impl Program {
                 return Err(format!("its responses exceed {} MiB", MAX_RESPONSE_BYTES >> 20));
             }
         }
-        let is_done = |it: &mut Self, may_search| {
-            it.received.len() > searched_bytes
-                || it.has_read_all() && (it.input_thread.is_none() || it.is_reading(may_search))
-        };
-        if !unsent.is_empty() || !self.wait_until(timeout, is_done) {
-            return Err(self.surplus());
+        if unsent.is_empty() { self.check_surplus(count, 0) } else { Err(self.surplus()) }
+    }
+
+    /// Returns the received lines, without their names, once it is certain that they respond to `events`.
+    fn confirm(&mut self, events: &[Sequence], timeout: Duration) -> Result<Vec<u8>, String> {
+        let (mut named, mut unnamed) = (Vec::new(), None);
+        for (line, event) in self.received.split(|byte| *byte == b'\n').zip(events) {
+            let line = line.trim_ascii();
+            match self.may_name.then(|| serde_json::from_slice::<Named<'_>>(line).ok()).flatten() {
+                Some(it) if it.sequence == *event => named.extend(it.response.get().bytes().chain(*b"\n")),
+                Some(_) => return Err(stray_line("a response out of order", line)),
+                None if line.is_empty() || str::from_utf8(line).is_ok() && is_value(line) => {
+                    unnamed = Some(line)
+                }
+                None => return Err(stray_line("a line that isn't JSON", line)),
+            }
         }
-        self.check_surplus(count, 0)
+        match unnamed {
+            None => {
+                self.has_caught_up = true;
+                self.received.clear();
+                Ok(named)
+            }
+            Some(line) if !named.is_empty() => Err(stray_line("a line that names no event", line)),
+            Some(_) => {
+                let length = self.received.len();
+                self.has_caught_up =
+                    self.wait_until(timeout, |it| it.received.len() > length || it.is_idle());
+                self.check_surplus(events.len(), 0)?;
+                Ok(mem::take(&mut self.received))
+            }
+        }
     }
 
     /// Fails if the program has written anything since its last responses.
@@ -179,22 +224,17 @@ impl Program {
         self.child.stdin.as_ref().is_none_or(|input| ioctl_fionread(input).unwrap_or(0) == 0)
     }
 
-    /// Whether the program is blocked in a read of its input. Another thread may read than the last time.
-    fn is_reading(&mut self, may_search: bool) -> bool {
-        if self.input_thread.as_ref().is_some_and(InputThread::is_reading) {
-            return true;
-        }
-        let found = if may_search { InputThread::find(&self.child) } else { None };
-        found.map(|thread| self.input_thread = Some(thread)).is_some()
+    fn is_idle(&self) -> bool {
+        self.has_read_all() && is_idle(self.child.id())
     }
 
     /// Collects the output until `is_done` holds, or the output is closed. Returns false after `limit`.
-    fn wait_until(&mut self, limit: Duration, is_done: impl Fn(&mut Self, bool) -> bool) -> bool {
+    fn wait_until(&mut self, limit: Duration, is_done: impl Fn(&Self) -> bool) -> bool {
         let (began, mut rounds) = (Instant::now(), 0);
         while began.elapsed() < limit {
             rounds += 1;
             // The output is read afterwards, so that it has all that was written before.
-            let is_done = is_done(self, rounds > YIELDS);
+            let is_done = is_done(self);
             self.receive(if is_done || rounds < YIELDS { Duration::ZERO } else { TICK }, false);
             if is_done || self.has_closed_output || self.received.len() > MAX_RESPONSE_BYTES {
                 return true;
@@ -276,18 +316,20 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     fn shell(script: &str) -> Program {
-        Program::start(&["sh", "-c", script].map(str::to_owned)).expect("started")
+        Program::start(&["sh", "-c", script].map(str::to_owned), false).expect("started")
     }
 
     fn ask(program: &mut Program, lines: &str) -> Result<String, Trouble> {
-        let responses = program.ask(lines.as_bytes(), lines.lines().count(), LONG)?;
+        let events: Vec<_> = (0..).take(lines.lines().count()).collect();
+        let responses = program.ask(lines.as_bytes(), &events, LONG)?;
         Ok(String::from_utf8(responses).expect("UTF-8"))
     }
 
     #[test]
     fn program_answers_each_line_even_if_the_lines_fill_every_pipe() {
         let mut program = shell("exec cat");
-        for lines in ["a\nb\n".to_owned(), "\n".to_owned(), format!("{}\n", "x".repeat(500_000)).repeat(4)] {
+        for lines in ["1\n2\n".to_owned(), "\n".to_owned(), format!("{:?}\n", "x".repeat(500_000)).repeat(4)]
+        {
             assert_eq!(ask(&mut program, &lines).expect("answered"), lines);
         }
     }
@@ -305,11 +347,11 @@ mod tests {
 
     #[test]
     fn program_that_answers_nothing_is_refused() {
-        let nothing = shell("exec sleep 600").ask(b"a\n", 1, Duration::from_millis(10));
+        let nothing = shell("exec sleep 600").ask(b"a\n", &[0], Duration::from_millis(10));
         assert!(matches!(&nothing, Err(Trouble::Before(text)) if text.contains("`timeout`")), "{nothing:?}");
-        let mut mute = shell("read line; echo a; read line; read line");
+        let mut mute = shell("read line; echo 1; read line; read line");
         ask(&mut mute, "a\n").expect("answered");
-        let nothing = mute.ask(b"b\n", 1, Duration::from_secs(1));
+        let nothing = mute.ask(b"b\n", &[1], Duration::from_secs(1));
         assert!(matches!(&nothing, Err(Trouble::After(text)) if text.contains("flush")), "{nothing:?}");
     }
 
@@ -317,28 +359,47 @@ mod tests {
     fn a_stray_line_is_no_answer() {
         let banner = ask(&mut shell("sleep 0.1; echo loaded; exec cat"), "a\n");
         assert!(matches!(&banner, Err(Trouble::Before(text)) if text.contains("loaded")), "{banner:?}");
-        for noise in ["echo 7; sleep 0.1; echo b", "echo b; sleep 0.1; echo 7", "printf 'b\\n7'"] {
-            // The loop runs in a child process, as under a wrapper script.
-            let mut program = shell(&format!("(read line; echo a; read line; {noise}; read line); exit"));
-            assert_eq!(ask(&mut program, "a\n").expect("answered"), "a\n");
+        let noises = ["echo 7; sleep 0.1; echo 2", "echo 2; sleep 0.1; echo 7", "printf '2\\n7'"];
+        // Behind `cat`, a process waits for input while another one is still working.
+        for (before, noise) in ["", "cat |"].into_iter().flat_map(|before| noises.map(|it| (before, it))) {
+            let mut program =
+                shell(&format!("{before} (read line; echo 1; read line; {noise}; read line); exit"));
+            assert_eq!(ask(&mut program, "a\n").expect("answered"), "1\n");
             let stray = ask(&mut program, "b\n");
             assert!(matches!(&stray, Err(Trouble::After(text)) if text.contains("more lines")), "{stray:?}");
         }
     }
 
+    /// The child's timer keeps the program from being idle.
+    fn restless(script: &str, may_name: bool) -> Program {
+        let command = ["sh", "-c", &format!("sleep 600 >&- 2>&- & {script}")].map(str::to_owned);
+        Program::start(&command, may_name).expect("started")
+    }
+
     #[test]
-    fn a_stray_line_of_a_program_that_cannot_be_watched_shifts_no_later_batch() {
-        // It reads another descriptor than 0.
-        let script = "exec 3<&0 </dev/null; line() { head -n1 /dev/fd/3; }; line; sleep 0.1; echo late; line";
-        let mut program = shell(script);
-        let both = ask(&mut program, "a\n").and_then(|_| ask(&mut program, "b\n"));
-        assert!(format!("{both:?}").contains("more lines"), "{both:?}");
+    fn a_program_that_is_never_idle_must_name_its_responses() {
+        let second = Duration::from_secs(1);
+        let refused = Err(Trouble::Before(NOT_IDLE.to_owned()));
+        assert_eq!(restless("cat", false).ask(b"1\n", &[0], second), refused);
+        let mut unnamed = restless("cat", true);
+        assert_eq!(unnamed.ask(b"1\n", &[0], second).expect("it was silent for long enough"), b"1\n");
+        assert_eq!(unnamed.ask(b"2\n", &[1], second), refused);
+
+        let respond = r#"echo "{\"sequence\": $n, \"response\": [$n]}""#;
+        let named = |noise: &str| restless(&format!("while read n; do {noise} {respond}; done"), true);
+        assert_eq!(ask(&mut named(""), "0\n1\n").expect("answered"), "[0]\n[1]\n");
+        for noise in ["echo {}; sleep 0.1;", "n=5;"] {
+            for lines in ["0\n", "0\n1\n"] {
+                let stray = ask(&mut named(noise), lines);
+                assert!(matches!(&stray, Err(Trouble::After(text)) if text.contains("stderr")), "{stray:?}");
+            }
+        }
     }
 
     #[test]
     fn program_gets_no_secrets_of_the_server() {
-        let names = ask(&mut shell("read line; env | cut -d= -f1 | sort | tr '\\n' ' '; echo"), "a\n");
-        let names = names.expect("answered");
+        let script = r#"read line; echo \"$(env | cut -d= -f1)\""#;
+        let names = ask(&mut shell(script), "a\n").expect("answered").replace('"', "");
         let is_known =
             |name: &str| VARIABLES.contains(&name) || ["PWD", "SHLVL", "_", "OLDPWD"].contains(&name);
         assert!(names.split_whitespace().all(is_known), "{names}");
