@@ -291,6 +291,22 @@ fn edit_stops_a_file_until_it_is_undone() {
 }
 
 #[test]
+fn edit_of_the_only_event_stops_a_file() {
+    for (name, text) in [("a.log", "{\"pay\": 10}\n"), ("a.csv", "to,pay\nanna,10\n")] {
+        for edit in ["sed -i s/10/15/ a.*", "sed s/10/150/ a.* > new; cat new > $(ls a.*)"] {
+            within("an edit of the only event stops a file", move || {
+                let mut rig = Rig::new();
+                rig.append(name, text);
+                rig.start(name, "");
+                rig.status(|status| status.events == 1);
+                rig.shell(edit);
+                assert_eq!(rig.status(is_edited).events, 1, "{edit}");
+            });
+        }
+    }
+}
+
+#[test]
 fn edited_file_stays_stopped_through_rotation_and_is_new_once_it_was_moved_away() {
     within("an edited file stays stopped through rotation", || {
         let mut rig = Rig::new();

@@ -82,12 +82,13 @@ impl Matcher<'_> {
     /// file was rotated, so reading the entry as a new file could publish those lines twice.
     pub(super) fn match_edit(&mut self, file: usize, at: usize) -> io::Result<()> {
         let (known, entry) = (&self.all.files[file], &self.entries[at]);
-        if self.may_be_edited_into(file, at)
-            && !self.copied.contains(&file)
-            && known.published > 0
-            && (shares_first_event(known, &first_events(self.rules.input, known, entry)?)
-                || has_last_line(known, entry)?)
-        {
+        if !self.may_be_edited_into(file, at) || self.copied.contains(&file) || known.published == 0 {
+            return Ok(());
+        }
+        let first = first_events(self.rules.input, known, entry)?;
+        // An edit of a file's only event leaves nothing to recognize it by.
+        let is_single = known.published == 1 && first.len() <= 1;
+        if is_single || shares_first_event(known, &first) || has_last_line(known, entry)? {
             self.revise(file, at)?;
         }
         Ok(())
