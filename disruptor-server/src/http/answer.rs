@@ -1,6 +1,6 @@
 //! The steps that apply to every request, both on the fast path and in hyper: access checks, forwarding to
-//! the leader, tracing, counting and logging. A new check belongs in `guard.rs`, because repeated calls and a
-//! WebSocket's frames don't come through here.
+//! the leader, tracing, counting and logging. A new check belongs in `guard.rs`, because a WebSocket's frames
+//! don't come through here.
 
 use std::time::Instant;
 
@@ -9,6 +9,7 @@ use axum::http::header::{ACCEPT_ENCODING, ALLOW, SEC_WEBSOCKET_VERSION};
 use axum::http::{HeaderValue, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
+use tracing::Span;
 
 use super::access::{Access, Caller};
 use super::conditions::Conditions;
@@ -16,22 +17,23 @@ use super::forward::{self, Detour, Leader};
 use super::headers::WARNING;
 use super::lookup::suggest_pipelines;
 use super::problem::{ApiError, Result};
+use super::service::Routed;
 use super::{Shared, body, encoding, guard, upgrade};
 use crate::clients::Client;
 use crate::traces;
 use crate::util::log;
 
-/// Responds with the result of `route`, if the request is allowed and isn't meant for another server.
-pub(super) async fn answer<B, F>(
-    app: &Shared,
+/// Passes a request to `route`, if it is allowed and isn't meant for another server.
+pub(super) async fn start<'a, B, F>(
+    app: &'a Shared,
     client: &Client,
     mut request: Request<B>,
     started: Instant,
     route: impl FnOnce(Request<B>, Caller, Access) -> F,
-) -> Response
+) -> Started<'a>
 where
     B: Into<Body>,
-    F: Future<Output = Response>,
+    F: Future<Output = Routed>,
 {
     let line_to_log = if app.logs_requests() { Some(logged_line(&request)) } else { None };
     let span = traces::request_span(&request);
@@ -55,30 +57,50 @@ where
     };
     let is_forwarded = matches!(detour, Some(Detour::Forward(_)));
     let may_be_large = may_get_large_response(&request, is_forwarded);
-    let mut response = match detour {
-        Some(Detour::Respond(response)) => response,
+    let routed = match detour {
+        Some(Detour::Respond(response)) => Routed::Answered(response),
         Some(Detour::Forward(leader)) => {
             // Box this future, so that the futures of all other requests stay small.
             let forwarded = Box::pin(forward_to(leader, app, caller, request));
-            forwarded.await.unwrap_or_else(IntoResponse::into_response)
+            Routed::Answered(forwarded.await.into_response())
         }
         None => route(request, caller, access.clone()).await,
     };
+    Started { app, routed, caller, access, amendments, may_be_large, line_to_log, started, span }
+}
 
-    response = with_suggested_pipelines(app, &access, response);
-    response = amendments.apply(response);
-    if may_be_large {
-        // Box this future, so that the futures of all other requests stay small.
-        response = Box::pin(body::reserve_response(app, caller, response)).await;
-    }
+/// What is left of a request after its handler. A call waits in this form, so that the memory of its head
+/// and of its handler's future serves the next request while it is still in the cache.
+pub(super) struct Started<'a> {
+    app: &'a Shared,
+    routed: Routed,
+    caller: Caller,
+    access: Access,
+    amendments: Amendments,
+    may_be_large: bool,
+    line_to_log: Option<String>,
+    started: Instant,
+    span: Span,
+}
 
-    let status = response.status().as_u16();
-    app.counters.count_answers(status, 1);
-    if let Some(line) = line_to_log {
-        let ms = started.elapsed().as_secs_f64() * 1e3;
-        log(format_args!("{} {} {line} {status} {ms:.1} ms", caller.address, logged_name(&access)));
+impl Started<'_> {
+    pub(super) async fn finish(self) -> Response {
+        let Self { app, caller, .. } = self;
+        let response = self.routed.response(app).await;
+        let mut response = self.amendments.apply(with_suggested_pipelines(app, &self.access, response));
+        if self.may_be_large {
+            // Box this future, so that the futures of all other requests stay small.
+            response = Box::pin(body::reserve_response(app, caller, response)).await;
+        }
+
+        let status = response.status().as_u16();
+        app.counters.count_answers(status, 1);
+        if let Some(line) = self.line_to_log {
+            let ms = self.started.elapsed().as_secs_f64() * 1e3;
+            log(format_args!("{} {} {line} {status} {ms:.1} ms", caller.address, logged_name(&self.access)));
+        }
+        traces::end_with(self.span, response)
     }
-    traces::end_with(span, response)
 }
 
 /// Returns the request's original sender, and the client whose limits `guard::check` must apply. The second

@@ -134,6 +134,10 @@ impl<'a> BodyMemory<'a> {
         Self { decompression: decompressor.map(reserve), ..self }
     }
 
+    pub(super) fn into_reservation(self) -> Option<Reservation> {
+        self.reservation
+    }
+
     pub(super) fn account(&self) -> Account {
         self.app.memory.account(self.pipeline).with_client(self.caller.address)
     }

@@ -29,20 +29,21 @@ use std::time::{Duration, Instant};
 use axum::body::Bytes;
 use axum::http::Request;
 use axum::http::header::{CONTENT_ENCODING, IF_MATCH};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::Sleep;
 
 use super::access::{Access, Caller};
-use super::answer::answer;
+use super::answer::{Started, start};
 use super::publish::{self, PublishQuery};
+use super::service::Routed;
 use super::target::{Route, Target, parse_publish_target, parse_service_target};
 use super::{OnLogged, Shared, service};
 use crate::clients::Client;
 use gather::Gather;
 use input::Input;
-use output::{Answer, Output, collect_body};
+use output::Output;
 use queue::{Logged, Queue};
 
 /// Hyper gets a request that stays incomplete for this long, because it has the timeouts for heads and bodies, and
@@ -202,9 +203,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 break;
             }
             self.last_request = Instant::now();
-            let answer = self.answer_future(next.request, self.last_request);
+            let starting = self.starting(next.request, self.last_request);
             // `poll_may_start`, in the loop's condition, polls this future for the first time.
-            self.queue.push(answer, next.bytes);
+            self.queue.push(starting, next.bytes);
             gather.count_request();
         }
     }
@@ -246,16 +247,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             || !self.queue.reserve_for_overlap(|| app.memory.client(client.address))
     }
 
-    /// Returns the future that checks and serves a request.
+    /// Returns the future that checks and starts a request.
     #[inline]
-    fn answer_future(&self, request: Request<Bytes>, now: Instant) -> BoxFuture<'a, Answer> {
+    fn starting(&self, request: Request<Bytes>, now: Instant) -> BoxFuture<'a, Started<'a>> {
         let Self { app, client, on_logged, .. } = *self;
         let handler = move |request, caller, access| route(app, caller, access, request, on_logged);
-        // `answer` checks the token and the limits, and then calls `handler`.
-        let future = async move { collect_body(answer(app, client, request, now, handler).await).await };
         // The future has several KiB. Allocating the box first lets it be built there, instead of being
         // copied.
-        let boxed = Box::write(Box::new_uninit(), future);
+        let boxed = Box::write(Box::new_uninit(), start(app, client, request, now, handler));
         Box::into_pin(boxed) as _
     }
 
@@ -346,7 +345,7 @@ async fn route(
     access: Access,
     request: Request<Bytes>,
     on_logged: OnLogged<'_>,
-) -> Response {
+) -> Routed {
     let (parts, body) = request.into_parts();
     let path = parts.uri.path();
     let headers = &parts.headers;
@@ -354,12 +353,11 @@ async fn route(
     // or query, and a pipeline's events.
     if let Some(target) = parse_service_target(path) {
         let request = service::Request { target, options: Default::default(), caller, access, headers };
-        return service::respond(app, request, body.into(), on_logged)
-            .await
-            .unwrap_or_else(IntoResponse::into_response);
+        let routed = service::start(app, request, body.into()).await;
+        return routed.unwrap_or_else(|failure| Routed::Answered(failure.into_response()));
     }
     let pipeline = parse_publish_target(path).unwrap_or_default();
-    publish::publish_to(app, pipeline, caller, PublishQuery::default(), headers, body.into(), on_logged)
-        .await
-        .unwrap_or_else(IntoResponse::into_response)
+    let query = PublishQuery::default();
+    let published = publish::publish_to(app, pipeline, caller, query, headers, body.into(), on_logged).await;
+    Routed::Answered(published.into_response())
 }

@@ -74,7 +74,8 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result {
 
 /// A proxy exposes a loopback address to all its clients. Setting `server.origins` allows that.
 fn check_not_proxied(settings: &Settings, headers: &HeaderMap) -> Result {
-    let is_proxied = ["forwarded", "x-forwarded-for", "via"].iter().any(|name| headers.contains_key(*name));
+    let is_proxied =
+        headers.keys().any(|name| matches!(name.as_str(), "forwarded" | "x-forwarded-for" | "via"));
     if !is_proxied || !settings.origins.is_empty() {
         return Ok(());
     }

@@ -28,8 +28,9 @@ use super::linger::Unread;
 use crate::app::App;
 use crate::clients::Client;
 use crate::http::access::{Access, Caller};
-use crate::http::answer::answer;
+use crate::http::answer::start;
 use crate::http::connection::{Connection, Input};
+use crate::http::service::Routed;
 use crate::http::{Shared, body, guard};
 use crate::util::lock;
 
@@ -65,14 +66,15 @@ where
     let router_service = TowerToHyperService::new(router);
     let state = &State::new(app, &input, &connection);
 
-    // `answer` checks each request, and calls `handler` for those that this server serves.
+    // `start` checks each request, and calls `handler` for those that this server serves.
     let handler = |mut request: Request<Body>, caller: Caller, access: Access| {
         request.extensions_mut().insert(access);
         request.extensions_mut().insert(caller);
         // The router can't fail, so unwrap its result.
-        router_service.call(request).map(|Ok::<_, Infallible>(response)| response)
+        router_service.call(request).map(|Ok::<_, Infallible>(response)| Routed::Answered(response))
     };
-    let respond = |request| answer(app, client, request, Instant::now(), handler);
+    let respond =
+        |request| async move { start(app, client, request, Instant::now(), handler).await.finish().await };
     let service = service_fn(|request: Request<Incoming>| {
         let request = state.begin_request(request);
         async move {

@@ -5,13 +5,16 @@
 //! They needn't be synced yet.
 
 use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use disruptor_engine::memory::{Account, Reservation, Use};
-use futures_util::future::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, MaybeDone};
 
-use super::output::Answer;
+use super::output::{Answer, collect_body};
+use crate::http::answer::Started;
 
 /// No further request starts while this many requests, or requests of this size, are in flight.
 const MAX_REQUESTS: usize = 128;
@@ -41,6 +44,8 @@ impl Logged {
 
 pub(super) struct Queue<'a> {
     requests: VecDeque<Entry<'a>>,
+    /// The end of the oldest request, once that has started.
+    finishing: Option<BoxFuture<'a, Answer>>,
     bytes: usize,
     is_newest_logged: &'a Logged,
     /// Without this reservation, one request runs at a time.
@@ -48,28 +53,13 @@ pub(super) struct Queue<'a> {
 }
 
 struct Entry<'a> {
-    /// `None` once there is a response.
-    future: Option<BoxFuture<'a, Answer>>,
-    response: Option<Answer>,
+    starting: MaybeDone<BoxFuture<'a, Started<'a>>>,
     bytes: usize,
-}
-
-impl Entry<'_> {
-    /// Polls the request, unless it has finished. Returns whether it has its response.
-    fn poll(&mut self, context: &mut Context<'_>) -> bool {
-        if let Some(future) = &mut self.future
-            && let Poll::Ready(response) = future.as_mut().poll(context)
-        {
-            self.future = None;
-            self.response = Some(response);
-        }
-        self.response.is_some()
-    }
 }
 
 impl<'a> Queue<'a> {
     pub(super) fn new(logged: &'a Logged) -> Self {
-        Self { requests: VecDeque::new(), bytes: 0, is_newest_logged: logged, memory: None }
+        Self { requests: VecDeque::new(), finishing: None, bytes: 0, is_newest_logged: logged, memory: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -79,24 +69,20 @@ impl<'a> Queue<'a> {
     /// Polls the newest request, and returns whether another request may start.
     pub(super) fn poll_ready_for_next(&mut self, context: &mut Context<'_>) -> bool {
         // Events must be stored in the order of their requests. So the newest request must have added its
-        // events to the pipeline, or have finished, before the next request starts.
-        let is_logged_or_finished = self.poll_newest(context);
-        if !is_logged_or_finished {
-            return false;
+        // events to the pipeline, or have left its handler, before the next request starts. The poll may set
+        // the flag.
+        let is_logged = || self.is_newest_logged.get();
+        if let Some(newest) = self.requests.back_mut()
+            && !is_logged()
+        {
+            if newest.starting.poll_unpin(context).is_ready() {
+                self.is_newest_logged.set(true);
+            }
+            if !is_logged() {
+                return false;
+            }
         }
         self.requests.len() < MAX_REQUESTS && self.bytes < MAX_BYTES
-    }
-
-    /// Polls the newest request, unless it is *logged*, which means that its events have their sequences.
-    /// Returns true if that request is logged or has its response, or if there is no request.
-    fn poll_newest(&mut self, context: &mut Context<'_>) -> bool {
-        let Some(newest) = self.requests.back_mut() else { return true };
-        if self.is_newest_logged.get() {
-            return true;
-        }
-        let has_response = newest.poll(context);
-        // Read `is_newest_logged` again, because the request may have set it during that poll.
-        has_response || self.is_newest_logged.get()
     }
 
     /// Reserves the memory for having several requests in flight, unless it is reserved already. Returns
@@ -116,10 +102,10 @@ impl<'a> Queue<'a> {
     }
 
     /// Adds a request whose size is `bytes`. It starts when `poll_ready_for_next` polls its future.
-    pub(super) fn push(&mut self, future: BoxFuture<'a, Answer>, bytes: usize) {
+    pub(super) fn push(&mut self, future: BoxFuture<'a, Started<'a>>, bytes: usize) {
         self.is_newest_logged.set(false);
         self.bytes += bytes;
-        self.requests.push_back(Entry { future: Some(future), response: None, bytes });
+        self.requests.push_back(Entry { starting: MaybeDone::Future(future), bytes });
     }
 
     /// Polls the oldest request. If its response is ready, removes the request and returns the response.
@@ -127,11 +113,19 @@ impl<'a> Queue<'a> {
     /// Later requests needn't be polled here. `poll_ready_for_next` polls each of them until the pipeline has
     /// its events. After that, a request only waits for the sync to the disk.
     pub(super) fn poll_response(&mut self, context: &mut Context<'_>) -> Option<Answer> {
-        if !self.requests.front_mut()?.poll(context) {
-            return None;
+        let is_newest = self.requests.len() == 1;
+        let oldest = &mut self.requests.front_mut()?.starting;
+        if self.finishing.is_none() && oldest.poll_unpin(context).is_ready() {
+            if is_newest {
+                // A `MaybeDone` mustn't be polled once its output is taken.
+                self.is_newest_logged.set(true);
+            }
+            let started = Pin::new(oldest).take_output()?;
+            self.finishing = Some(Box::pin(async { collect_body(started.finish().await).await }));
         }
-        let Entry { response, bytes, .. } = self.requests.pop_front()?;
-        self.bytes -= bytes;
-        response
+        let Poll::Ready(response) = self.finishing.as_mut()?.poll_unpin(context) else { return None };
+        self.finishing = None;
+        self.bytes -= self.requests.pop_front()?.bytes;
+        Some(response)
     }
 }

@@ -7,6 +7,7 @@ mod input;
 mod operate;
 mod wait;
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Extension;
@@ -14,13 +15,15 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
 use disruptor_cluster::Turn;
 use disruptor_engine::memory::{Reservation, Use};
+use disruptor_service::CallError;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
+use super::Shared;
 use super::access::{Access, Caller};
 use super::body::{COPIES, FREE_BYTES, read_all, with_reservation};
 use super::extract::{Path, Query};
@@ -28,12 +31,11 @@ use super::idempotency::idempotency_key;
 use super::lookup::{find, service_of};
 use super::problem::{ApiError, Result};
 use super::target::{Route, Target};
-use super::{IGNORE_LOGGED, OnLogged, Shared};
 use crate::app::App;
-use crate::services::{Answers, QueryLimits, Replied, RequestError, Responding, ServiceHost};
+use crate::services::{Answers, QueryLimits, Responding, ServiceHost};
 use failure::to_http_error;
 use input::{DEFAULT_TIMEOUT_SECONDS, SIZE_HELP, check_size, check_timeout, decode, no_input};
-use wait::{read_index, run_queries, send_with_retries, wait_for_reply};
+use wait::{read_index, run_queries, send_with_retries};
 
 pub(super) use connect::{__path_connect, connect};
 pub(super) use contract::{__path_service_contract, service_contract};
@@ -124,7 +126,7 @@ pub(super) async fn call(
     // `Request` takes a query's options for calls too. A call has only the timeout.
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
     let target = Target { service: &pipeline, route: Route::Call };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, IGNORE_LOGGED).await
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body).await
 }
 
 /// Query a service
@@ -152,7 +154,7 @@ pub(super) async fn query(
 ) -> Result<Response> {
     let query_name = None;
     let target = Target { service: &pipeline, route: Route::Query(query_name) };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, IGNORE_LOGGED).await
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body).await
 }
 
 /// Run a named query of a service
@@ -179,7 +181,7 @@ pub(super) async fn named_query(
     body: Body,
 ) -> Result<Response> {
     let target = Target { service: &pipeline, route: Route::Query(Some(&name)) };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body, IGNORE_LOGGED).await
+    respond(&app, Request { target, options, caller, access, headers: &headers }, body).await
 }
 
 /// A call or a query, without its body.
@@ -191,16 +193,47 @@ pub(super) struct Request<'a> {
     pub(super) headers: &'a HeaderMap,
 }
 
-/// Responds to a call or a query.
-///
-/// `on_logged` runs once a call is in the log. The connection can then start its next request, without
-/// waiting for this call's reply.
-pub(super) async fn respond(
-    app: &App,
-    request: Request<'_>,
-    body: Body,
-    on_logged: OnLogged<'_>,
-) -> Result<Response> {
+/// What a handler leaves behind.
+pub(super) enum Routed {
+    Answered(Response),
+    /// A call that is in the log.
+    Called {
+        service: Arc<ServiceHost>,
+        responding: Responding,
+        caller: Caller,
+        deadline: Instant,
+        /// It keeps the body and the expected reply counted in the budget.
+        _memory: Option<Reservation>,
+    },
+}
+
+impl Routed {
+    pub(super) async fn response(self, app: &App) -> Response {
+        let (service, responding, caller, deadline, _memory) = match self {
+            Self::Answered(response) => return response,
+            Self::Called { service, responding, caller, deadline, _memory } => {
+                (service, responding, caller, deadline, _memory)
+            }
+        };
+        let replied = tokio::time::timeout_at(deadline.into(), responding).await;
+        match replied.unwrap_or(Err(CallError::Timeout.into())) {
+            Ok(replied) => {
+                let bytes = replied.text.len();
+                let account = || app.memory.account(&service.name).with_client(caller.address);
+                let memory = (bytes > FREE_BYTES).then(|| account().charge(Use::Requests, bytes));
+                json_response(replied.text, memory)
+            }
+            Err(error) => to_http_error(&service, Route::Call, error).into_response(),
+        }
+    }
+}
+
+async fn respond(app: &App, request: Request<'_>, body: Body) -> Result<Response> {
+    Ok(start(app, request, body).await?.response(app).await)
+}
+
+/// Appends a call to the log, or answers a query.
+pub(super) async fn start(app: &App, request: Request<'_>, body: Body) -> Result<Routed> {
     let Request { target: Target { service: name, route }, options, caller, access, headers } = request;
     let hosted = find(app, name)?;
     let service = service_of(&hosted)?;
@@ -210,7 +243,6 @@ pub(super) async fn respond(
 
     let timeout = check_timeout(options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS))?;
     let id = if route == Route::Call { idempotency_key(headers)? } else { None };
-    // `memory` keeps the body counted in the memory budget until this function returns.
     let (body, mut memory) = read_all(app, name, caller, headers, body).await.map_err(with_size_help)?;
     check_size(&body, max_bytes)?;
     // Convert a text body to plain UTF-8. The service parses it later.
@@ -219,8 +251,9 @@ pub(super) async fn respond(
     let arrived = Instant::now();
     // The service is told who calls: the verified `identity`. The local `caller` is only a network address.
     let identity = access.caller();
-    let replied = match route {
-        Route::Call if body.is_empty() => return Err(no_input()),
+    let failure = |error| to_http_error(&service, route, error);
+    match route {
+        Route::Call if body.is_empty() => Err(no_input()),
         Route::Call => {
             // The reply can't be refused once the call is in the log, so wait for its memory now.
             let reply_bytes = service.backend.expected_reply_bytes();
@@ -228,31 +261,21 @@ pub(super) async fn respond(
                 memory.reserve_total((memory.bytes() + COPIES * reply_bytes).min(memory.max_bytes())).await?;
             }
             let call = || service.backend.call(&body, id, identity.as_ref(), arrived);
-            call_and_wait(app, &service, arrived, timeout, call, on_logged).await.map(|replied| {
-                let memory = charge_reply(app, name, caller, &replied);
-                (replied, memory)
-            })
+            let responding =
+                send_with_retries(app, &service, arrived, timeout, call).await.map_err(failure)?;
+            let (deadline, _memory) = (arrived + timeout, memory.into_reservation());
+            Ok(Routed::Called { service, responding, caller, deadline, _memory })
         }
         Route::Query(query) => {
             let (limits, _turn) = limits_of_query(app, &service, options, arrived, timeout).await?;
             let account = memory.account();
             let answers =
                 run_queries(app, &service, &account, query, identity.as_ref(), &[&body], limits).await;
-            answers.and_then(|Answers { mut list, memory, .. }| {
-                let replied = list.pop().expect("the query has an answer")?;
-                Ok((replied, (memory.bytes() > 0).then_some(memory)))
-            })
+            let Answers { mut list, memory, .. } = answers.map_err(failure)?;
+            let replied = list.pop().expect("the query has an answer").map_err(failure)?;
+            Ok(Routed::Answered(json_response(replied.text, (memory.bytes() > 0).then_some(memory))))
         }
-    };
-    let (replied, reply_memory) = replied.map_err(|error| to_http_error(&service, route, error))?;
-    Ok(json_response(replied.text, reply_memory))
-}
-
-/// Counts a large reply to a call against the budget.
-fn charge_reply(app: &App, service: &str, caller: Caller, replied: &Replied) -> Option<Reservation> {
-    let charge =
-        || app.memory.account(service).with_client(caller.address).charge(Use::Requests, replied.text.len());
-    (replied.text.len() > FREE_BYTES).then(charge)
+    }
 }
 
 /// Returns a response that holds `memory` until the client has received it.
@@ -268,21 +291,6 @@ fn json_response(text: Vec<u8>, memory: Option<Reservation>) -> Response {
 /// Adds the help for services to the error for a body that is too large. Other errors stay as they are.
 fn with_size_help(failure: ApiError) -> ApiError {
     if failure.has_code(Code::TooLarge) { failure.help(SIZE_HELP) } else { failure }
-}
-
-/// Appends a call to the log with `append`, runs `on_logged`, and waits for the reply. While the service is
-/// busy or recovering, `append` is retried for a limited time.
-async fn call_and_wait(
-    app: &App,
-    service: &ServiceHost,
-    arrived: Instant,
-    timeout: Duration,
-    append: impl Fn() -> Result<Responding, RequestError>,
-    on_logged: OnLogged<'_>,
-) -> Result<Replied, RequestError> {
-    let responding = send_with_retries(app, service, arrived, timeout, append).await?;
-    on_logged();
-    wait_for_reply(responding, arrived + timeout).await
 }
 
 /// Returns the sequence that the service must have processed before a query runs, and the query's timeout.

@@ -10,18 +10,10 @@ use crate::app::App;
 use crate::http::body::{count_refusal, resize_patiently};
 use crate::http::commits::unconfirmed;
 use crate::http::problem::Result;
-use crate::services::{Answers, Changed, Payer, QueryLimits, Replied, RequestError, Responding, ServiceHost};
+use crate::services::{Answers, Changed, Payer, QueryLimits, RequestError, Responding, ServiceHost};
 
 /// How long a request waits for a recovery to end. Most recoveries are short.
 pub(super) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
-
-pub(super) async fn wait_for_reply(
-    responding: Responding,
-    deadline: Instant,
-) -> Result<Replied, RequestError> {
-    let replied = tokio::time::timeout_at(deadline.into(), responding).await;
-    replied.unwrap_or(Err(CallError::Timeout.into()))
-}
 
 /// Returns the sequence that the service must have processed before it answers a linearizable query, or -1 if
 /// there is nothing to wait for, as without a cluster. Fails if the cluster can't confirm that sequence
