@@ -45,15 +45,12 @@ pub struct Pipeline {
     pub epoch: u64,
     /// How many events the node is behind the leader.
     pub lag: u64,
-    /// Whether the node takes part in rebalancing, by handing over pipelines that it leads and taking over
-    /// pipelines for which it is a standby.
-    pub is_movable: bool,
 }
 
 impl Pipeline {
     /// Returns a pipeline with epoch 0 and a lag of 0.
     pub fn new(name: impl Into<String>, role: Role) -> Self {
-        Self { name: name.into(), role, epoch: 0, lag: 0, is_movable: false }
+        Self { name: name.into(), role, epoch: 0, lag: 0 }
     }
 
     /// Sets the leader's epoch.
@@ -66,12 +63,6 @@ impl Pipeline {
     #[must_use]
     pub fn lag(self, events: u64) -> Self {
         Self { lag: events, ..self }
-    }
-
-    /// Sets whether the node takes part in [rebalancing](Self::is_movable).
-    #[must_use]
-    pub fn movable(self, is_movable: bool) -> Self {
-        Self { is_movable, ..self }
     }
 }
 

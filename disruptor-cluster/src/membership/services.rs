@@ -287,18 +287,18 @@ mod tests {
         let mut list = list_with(1_000);
         let mut copied = ListCopy::default();
         assert!(copy(&list, &mut copied) > 10);
-        assert!(list.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
-        assert!(!list.set(Pipeline::new("pipeline-7", Role::Standby).lag(5).movable(true)).unwrap());
+        assert!(list.set(Pipeline::new("pipeline-7", Role::Standby).lag(5)).unwrap());
+        assert!(!list.set(Pipeline::new("pipeline-7", Role::Standby).lag(5)).unwrap());
         assert_eq!(copy(&list, &mut copied), 1);
     }
 
     #[test]
     fn a_part_has_the_bytes_of_this_wire_version_and_a_cut_one_changes_nothing() {
         let mut list = OwnList::new(About { http: Some("h".into()), version: "v".into() });
-        list.set(Pipeline::new("p", Role::Standby).epoch(3).lag(300).movable(true)).unwrap();
+        list.set(Pipeline::new("p", Role::Standby).epoch(3).lag(300)).unwrap();
         let mut copied = ListCopy::default();
         let part = list.encode_part(copied.next_ask(), 1_000);
-        assert_eq!(part, [0, 0, 2, 2, 1, 1, 1, b'h', 1, b'v', 1, 1, b'p', 1, 3, 172, 2, 1]);
+        assert_eq!(part, [0, 0, 2, 2, 1, 1, 1, b'h', 1, b'v', 1, 1, b'p', 1, 3, 172, 2]);
         for length in 0..part.len() {
             assert_eq!(copied.apply(&part[..length]), Err(Refused::Malformed));
             assert_eq!((copied.copied_until(), copied.about()), (0, &About::default()));

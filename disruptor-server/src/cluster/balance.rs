@@ -1,29 +1,28 @@
 //! Spreads the leadership of pipelines evenly across the servers.
 //!
-//! Gossip reports which server leads each pipeline, which leaders are willing to hand over, and which
-//! standbys could take over. Every server computes the same plan from this information. Each server then
-//! requests the leadership of the pipelines that the plan assigns to it.
+//! Raft says who leads each pipeline, and which servers are there. A server that leads too few asks the others
+//! which of their replicas are movable, plans the moves for all, and makes its own.
 //!
-//! A pipeline's *successors* are the standbys that could take it over. A replica gossips that it is *movable*
-//! if it would hand over, as a leader, or could take over, as a standby. A pipeline's *epoch* increases with
-//! each new leader. A *round* is one computation of the plan.
+//! A request is only the byte [`wire::MOVABLE`], and the response is a [`Movable`].
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use disruptor_cluster::membership::{self, Members, State};
-use disruptor_cluster::replication::{Role, Status};
+use disruptor_cluster::replication::{Replication, Role, Status};
 use disruptor_engine::Sequence;
 use disruptor_engine::supervise::Backoff;
 
-use super::{Cluster, Replica};
+use super::{Cluster, Replica, wire};
 use crate::util::{lock, log};
 
 /// How long the servers and leaders must be stable before any leadership moves.
 const MIN_STABLE_TIME: Duration = Duration::from_secs(10);
 
-/// The interval between plans. The interval gives gossip time to spread the result of the previous plan.
+/// The interval between plans.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Less than a round, which is how long a leader expects its offer to be taken.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The timeout of a request for the leadership. It is deliberately too short for the request to be retried. A
 /// retry could take the leadership from a server that an operator has just promoted.
@@ -35,6 +34,9 @@ const MAX_MOVES: usize = 10;
 /// The initial and the maximum backoff before a server takes over the same pipeline again.
 const MIN_BACKOFF: Duration = Duration::from_secs(60);
 const MAX_BACKOFF: Duration = Duration::from_secs(3600);
+
+/// The pipelines that a server would hand over or could take over, each with the epoch of its leader.
+type Movable = BTreeMap<String, u64>;
 
 /// A time in which a pipeline has been healthy under one leader.
 #[derive(Clone, Copy)]
@@ -115,9 +117,8 @@ impl Balancing {
     }
 }
 
-/// The state of the thread that gossips and balances.
 pub(super) struct Balancer {
-    /// The servers that are alive.
+    /// The servers that are connected.
     servers: Vec<String>,
     next_round: Instant,
 }
@@ -127,54 +128,52 @@ impl Balancer {
         Self { servers: Vec::new(), next_round: Instant::now() + MIN_STABLE_TIME }
     }
 
-    /// Gossips this server's role in each pipeline. If a round of balancing is due, also asks other servers
-    /// to hand over the pipelines that this server should lead.
     pub(super) fn turn(&mut self, cluster: &Cluster) {
-        // This also tracks how long each pipeline has been healthy, so it must run even if no round is due.
-        cluster.check_and_gossip_roles();
-        let members = cluster.membership.members();
         let now = Instant::now();
-        self.note_alive_servers(&members, now);
-        if now < self.next_round {
-            return;
-        }
-        self.next_round = now + ROUND_INTERVAL;
-        for Move { leadership, .. } in moves_of_round(&members, cluster.node()) {
-            cluster.ask_for_handover(&leadership, now);
-        }
-    }
-
-    /// Records which servers are alive. If they have changed, the next round waits for `MIN_STABLE_TIME`.
-    fn note_alive_servers(&mut self, members: &Members, now: Instant) {
-        let alive = members.iter().filter(|member| member.state == State::Alive);
-        let servers: Vec<_> = alive.map(|member| member.name.clone()).collect();
+        cluster.note_statuses(now);
+        let servers = cluster.raft.connected_nodes();
         if servers != self.servers {
             self.servers = servers;
             self.next_round = now + MIN_STABLE_TIME;
         }
+        if now >= self.next_round {
+            self.next_round = now + ROUND_INTERVAL;
+            cluster.take_over_share(now);
+        }
     }
 }
 
-/// Returns the moves by which `server` takes over pipelines in this round, at most `MAX_MOVES`.
-fn moves_of_round<'a>(members: &'a Members, server: &str) -> Vec<Move<'a>> {
-    let mut moves = plan(&leaderships(members));
-    moves.retain(|planned| planned.to == server);
-    // Make only half of the planned moves. Handovers from the last round may still be in progress, so the
-    // full plan could overshoot.
-    moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
-    moves
-}
-
 impl Cluster {
-    /// Asks a pipeline's leader to hand over to this server. Does nothing if `leadership`, which comes from
-    /// gossip, is out of date.
+    /// Asks for the leaderships that the plan assigns to this server.
+    fn take_over_share(&self, now: Instant) {
+        let statuses = self.statuses();
+        let counts = count_leaders(statuses.values().filter_map(|status| status.leader.as_deref()));
+        let own_count = counts.get(self.node()).copied().unwrap_or(0);
+        if counts.values().all(|count| *count <= own_count + 1) {
+            return;
+        }
+        let decode = |(server, bytes): (String, Vec<u8>)| Some((server, postcard::from_bytes(&bytes).ok()?));
+        let mut movable: BTreeMap<String, Movable> =
+            self.ask_connected(&[wire::MOVABLE], ASK_TIMEOUT).into_iter().filter_map(decode).collect();
+        movable.insert(self.node().to_owned(), self.movable(|_| {}));
+        let leaderships: Vec<_> =
+            statuses.iter().filter_map(|(name, status)| Leadership::of(name, status, &movable)).collect();
+        let mut moves = plan(&leaderships);
+        moves.retain(|planned| planned.to == self.node());
+        // Make only half of the planned moves. Other servers' handovers may be in progress, so the full plan
+        // could overshoot.
+        moves.truncate(moves.len().div_ceil(2).min(MAX_MOVES));
+        for Move { leadership, .. } in moves {
+            self.ask_for_handover(&leadership, now);
+        }
+    }
+
     fn ask_for_handover(&self, leadership: &Leadership<'_>, now: Instant) {
         let Leadership { name, leader, epoch, .. } = *leadership;
         let mut replicas = lock(&self.replicas);
         let Some(replica) = replicas.get_mut(name) else { return };
         let Some(replication) = &replica.replication else { return };
-        // The epoch may have changed since the gossip, for example because an operator has promoted another
-        // server.
+        // An operator may have promoted another server meanwhile.
         if replication.status().epoch != epoch {
             return;
         }
@@ -184,26 +183,36 @@ impl Cluster {
         log(format_args!("pipeline `{name}`: asking `{leader}` to hand over, to balance the leaders"));
     }
 
-    /// Checks the status of each replica on this server, and publishes two things by gossip: the replica's
-    /// role, and whether the balancer may move the pipeline's leadership.
-    pub(super) fn check_and_gossip_roles(&self) {
-        let now = Instant::now();
+    pub(super) fn respond_with_movable(&self) -> Vec<u8> {
+        // An operator's promotion of this server waits until no other server may still accept the offer.
+        wire::encode(&self.movable(|balancing| balancing.offered_at = Some(Instant::now())))
+    }
+
+    /// Calls `on_offer` for each movable replica that leads.
+    fn movable(&self, on_offer: impl Fn(&mut Balancing)) -> Movable {
+        let (mut movable, now) = (Movable::new(), Instant::now());
         for (name, replica) in lock(&self.replicas).iter_mut() {
-            let Some(replication) = &replica.replication else { continue };
-            let status = replication.status();
+            let Some(status) = replica.replication.as_ref().map(Replication::status) else { continue };
+            // The balancer must not undo an operator's promotion.
+            let may_balance = self.settings.balance.unwrap_or(true) && !replica.record.is_promoted;
+            if may_balance
+                && replica.balancing.is_movable(status.role, now)
+                && let Some(period) = replica.balancing.healthy_period
+            {
+                if status.role == Role::Leader {
+                    on_offer(&mut replica.balancing);
+                }
+                movable.insert(name.clone(), period.epoch);
+            }
+        }
+        movable
+    }
+
+    fn note_statuses(&self, now: Instant) {
+        for replica in lock(&self.replicas).values_mut() {
+            let Some(status) = replica.replication.as_ref().map(Replication::status) else { continue };
             self.forget_ended_promotion(replica, &status);
             replica.balancing.note_status(&status, now);
-
-            let is_balancing_on = self.settings.balance.unwrap_or(true);
-            // If an operator has promoted this server to leader, the balancer must not undo that choice.
-            let may_balance = is_balancing_on && !replica.record.is_promoted;
-            let is_movable = may_balance && replica.balancing.is_movable(status.role, now);
-            if is_movable && status.role == Role::Leader {
-                // The gossip below invites other servers to take over. Note the time, so that an operator's
-                // promotion of this server can wait until no other server may still accept.
-                replica.balancing.offered_at = Some(now);
-            }
-            self.gossip_role(name, &status, is_movable);
         }
     }
 
@@ -215,18 +224,6 @@ impl Cluster {
         if has_other_leader && replica.balancing.promotions_in_progress == 0 {
             replica.record.is_promoted = false;
         }
-    }
-
-    /// Publishes this server's role in a pipeline by gossip.
-    fn gossip_role(&self, name: &str, status: &Status, is_movable: bool) {
-        let role = match status.role {
-            Role::Leader => membership::Role::Leader,
-            Role::Standby => membership::Role::Standby,
-        };
-        let pipeline = membership::Pipeline::new(name, role).epoch(status.epoch).lag(status.lag);
-        // This fails only if the name is too long for gossip, and such a pipeline can't be declared in the
-        // first place.
-        let _ = self.membership.register(pipeline.movable(is_movable));
     }
 }
 
@@ -240,41 +237,23 @@ struct Leadership<'a> {
     successors: Vec<&'a str>,
 }
 
-/// Returns each pipeline that has a leader according to gossip, with the standbys that could take it over.
-fn leaderships(members: &Members) -> Vec<Leadership<'_>> {
-    let mut leaderships = Vec::new();
-    for member in members.iter() {
-        for led in member.pipelines().filter(|pipeline| pipeline.role == membership::Role::Leader) {
-            // A former leader may still gossip that it leads. `members.leader` picks the current one among
-            // those that claim the role.
-            let Some(current_leader) = members.leader(&led.name) else { continue };
-            if current_leader.name == member.name {
-                leaderships.push(Leadership {
-                    name: &led.name,
-                    leader: &member.name,
-                    epoch: led.epoch,
-                    successors: successors(members, led),
-                });
-            }
+impl<'a> Leadership<'a> {
+    fn of(name: &'a str, status: &'a Status, movable: &'a BTreeMap<String, Movable>) -> Option<Self> {
+        let leader = status.leader.as_deref()?;
+        let willing = movable.iter().filter(|(_, pipelines)| pipelines.get(name) == Some(&status.epoch));
+        let mut successors: Vec<_> = willing.map(|(server, _)| server.as_str()).collect();
+        // The leader stays among them, which is harmless: a move to itself improves nothing.
+        if !successors.contains(&leader) {
+            successors.clear();
         }
+        Some(Self { name, leader, epoch: status.epoch, successors })
     }
-    leaderships
 }
 
-/// Returns the servers that could take over a pipeline. `led` is what its leader gossips about it.
-fn successors<'a>(members: &'a Members, led: &membership::Pipeline) -> Vec<&'a str> {
-    if !led.is_movable {
-        return Vec::new();
-    }
-    let mut successors = Vec::new();
-    for member in members.iter().filter(|member| member.state == State::Alive) {
-        let Some(replica) = member.pipeline(&led.name) else { continue };
-        let follows_this_leader = replica.role != membership::Role::Leader && replica.epoch == led.epoch;
-        if follows_this_leader && replica.is_movable {
-            successors.push(member.name.as_str());
-        }
-    }
-    successors
+fn count_leaders<'a>(leaders: impl Iterator<Item = &'a str>) -> BTreeMap<&'a str, usize> {
+    let mut counts = BTreeMap::new();
+    leaders.for_each(|leader| *counts.entry(leader).or_default() += 1);
+    counts
 }
 
 /// A change of leader in the plan.
@@ -297,10 +276,7 @@ struct Candidate<'a> {
 /// Returns the moves that balance the servers. Moves are added until no further move improves the balance.
 fn plan<'a>(leaderships: &[Leadership<'a>]) -> Vec<Move<'a>> {
     // How many pipelines each server leads after the moves so far.
-    let mut counts = BTreeMap::<&str, usize>::new();
-    for leadership in leaderships {
-        *counts.entry(leadership.leader).or_default() += 1;
-    }
+    let mut counts = count_leaders(leaderships.iter().map(|it| it.leader));
     let mut unmoved: Vec<_> = leaderships.iter().collect();
     let mut moves = Vec::new();
     while let Some(Candidate { index, to, .. }) = best_candidate(&unmoved, &counts) {

@@ -27,6 +27,8 @@ fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
         [wire::CHECK_DEFINITION, text @ ..] => cluster.respond_to_check_definition(text),
         [wire::BUILD, rest @ ..] => service::builds::respond(cluster, rest),
         [wire::CLOCK] => wire::encode(&std::time::SystemTime::now()),
+        [wire::MOVABLE] => cluster.respond_with_movable(),
+        [wire::HAS_REPLICA, name @ ..] => cluster.respond_to_has_replica(name),
         // This is `wire::RELAY`. `publish_relayed` refuses anything else.
         _ => wire::encode(&cluster.publish_relayed(request)),
     }

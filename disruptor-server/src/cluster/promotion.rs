@@ -19,8 +19,6 @@ impl Cluster {
             return None;
         }
         self.begin_promotion(name)?;
-        // Tell the other servers at once that the balancer must not move this leadership.
-        self.check_and_gossip_roles();
         let result = self.ask_until_leader(name, limit)?;
         self.end_promotion(name)?;
         Some(result)

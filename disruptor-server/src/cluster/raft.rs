@@ -10,6 +10,7 @@ use std::{io, thread};
 use disruptor_api::Problem;
 use disruptor_cluster::Turn;
 use disruptor_cluster::membership::{self, Member, State};
+use disruptor_cluster::replication::{Replication, Role};
 use disruptor_cluster::{Cluster as Node, Error, Recovered, RecoveryPlan};
 use disruptor_engine::{Sequence, files};
 
@@ -131,6 +132,22 @@ impl Cluster {
         let addresses: Vec<_> = unknown.map(|(_, address)| address).collect();
         if !addresses.is_empty() {
             self.membership.introduce(addresses);
+        }
+    }
+
+    /// Lets the other servers display this server's role in each pipeline.
+    pub(super) fn gossip_roles(&self) {
+        // The lock keeps a removed replica from being registered again.
+        for (name, replica) in lock(&self.replicas).iter() {
+            let Some(status) = replica.replication.as_ref().map(Replication::status) else { continue };
+            let role = match status.role {
+                Role::Leader => membership::Role::Leader,
+                Role::Standby => membership::Role::Standby,
+            };
+            // This fails only for a name that is too long to be declared.
+            let _ = self
+                .membership
+                .register(membership::Pipeline::new(name, role).epoch(status.epoch).lag(status.lag));
         }
     }
 

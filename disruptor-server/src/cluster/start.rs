@@ -117,9 +117,8 @@ impl Cluster {
         let mut balancer = Balancer::new();
         self.repeat("cluster-gossip", move |cluster| {
             cluster.introduce_peers();
+            cluster.gossip_roles();
             balancer.turn(cluster);
-            // `idle_pause` grows with the number of replicas. But after moving leaders, `balancer` needs the
-            // next `turn` to gossip the new roles before it can plan more moves. So cap the pause.
             thread::sleep(cluster.idle_pause().min(3 * INTERVAL));
         })?;
         let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());

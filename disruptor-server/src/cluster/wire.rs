@@ -38,6 +38,12 @@ pub(super) const BUILD: u8 = 10;
 /// The receiver's time: `clocks`.
 pub(super) const CLOCK: u8 = 11;
 
+/// The replicas whose leadership may move: `balance`.
+pub(super) const MOVABLE: u8 = 12;
+
+/// Whether the receiver has a replica of some name: `list/namesakes`.
+pub(super) const HAS_REPLICA: u8 = 13;
+
 /// Returns a request or a response for another server: the byte `kind`, followed by `value`, which is encoded
 /// with `postcard`.
 pub(super) fn message(kind: u8, value: &impl serde::Serialize) -> Vec<u8> {

@@ -4,13 +4,14 @@
 //! restore. A pipeline from the configuration needs an answer from every voter, because a silent one
 //! may have the data. An operator's request needs none from a server that is known to be down.
 //!
-//! A request is [`wire::HAS_PIPELINE`] and the name. The response is one byte, which is 1 if the server has
+//! A request is [`wire::HAS_PIPELINE`] or [`wire::HAS_REPLICA`], and the name. The response is one byte, which is 1 if the server has
 //! the pipeline's data.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use disruptor_api::{Definition, Problem};
+use disruptor_cluster::{Content, Slot};
 
 use crate::cluster::disk::Record;
 use crate::cluster::{Cluster, wire};
@@ -18,7 +19,6 @@ use crate::pipelines::{Refusal, Result};
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The two responses to [`wire::HAS_PIPELINE`].
 const HAS_DATA: u8 = 1;
 const HAS_NO_DATA: u8 = 0;
 
@@ -42,7 +42,40 @@ fn refusal_for_data_on(peer: &str, definition: &Definition) -> Refusal {
     Refusal::Conflict(Problem::new(format!("`{peer}` has a local pipeline `{name}`")).help(help))
 }
 
+fn still_held(name: &str, holder: &str) -> Refusal {
+    let text = format!("`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list");
+    let help = "retry once that server has restored the list entry";
+    Refusal::Later(Problem::new(text).help(help))
+}
+
 impl Cluster {
+    /// Fails if a server still has a replica called `name`, although the list's `slot` has no pipeline. The
+    /// list has then lost the entry, and that server is about to restore it.
+    pub(super) fn ensure_no_replica_remains(&self, name: &str, slot: &Slot) -> Result {
+        if self.has_replica(name) {
+            return Err(still_held(name, self.node()));
+        }
+        // After a deletion, the other servers' replicas are leftovers, and don't count.
+        if slot.content != Content::Vacant {
+            return Ok(());
+        }
+        let responses = self.ask_connected(&[&[wire::HAS_REPLICA], name.as_bytes()].concat(), PEER_TIMEOUT);
+        let Some((holder, _)) = responses.iter().find(|(_, it)| **it == [HAS_DATA]) else { return Ok(()) };
+        // That server may just have created the pipeline. A write to `slot` then fails.
+        self.raft.refresh_list("create a pipeline")?;
+        let is_vacant =
+            self.raft.list(Some(name))?.slots.get(name).is_none_or(|it| it.content == Content::Vacant);
+        if is_vacant { Err(still_held(name, holder)) } else { Ok(()) }
+    }
+
+    pub(in crate::cluster) fn respond_to_has_replica(&self, name: &[u8]) -> Vec<u8> {
+        vec![if str::from_utf8(name).is_ok_and(|name| self.has_replica(name)) {
+            HAS_DATA
+        } else {
+            HAS_NO_DATA
+        }]
+    }
+
     /// Fails if another server may already have the pipeline's data. Creating the pipeline would then give
     /// the cluster two different sets of events under one name.
     pub(super) fn ensure_no_peer_has_data(&self, definition: &Definition, creator: Creator) -> Result {

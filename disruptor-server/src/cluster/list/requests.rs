@@ -11,9 +11,8 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_api::{Definition, Problem};
-use disruptor_cluster::membership::State;
 use disruptor_cluster::replication::Status;
-use disruptor_cluster::{Content, Error, Listing, Slot};
+use disruptor_cluster::{Error, Listing, Slot};
 
 use super::namesakes::Creator;
 use crate::cluster::listing::{definition_of, text_for_list};
@@ -95,26 +94,6 @@ impl Cluster {
             // Another server may take the name first. Either way, the next iteration reads the entry.
             self.raft.put_listing(name, &new, &slot)?;
         }
-    }
-
-    /// Fails if a server still has a replica called `name`, although the list has no such pipeline. The list
-    /// has then lost the entry, and that server is about to restore it. So the name isn't free.
-    ///
-    /// `slot` is what the list has under `name`: it must be vacant, or record a deletion.
-    pub(super) fn ensure_no_replica_remains(&self, name: &str, slot: &Slot) -> Result {
-        let members = self.membership.members();
-        if self.has_replica(name) {
-            return Err(still_held(name, self.node()));
-        }
-        // After a deletion, the other servers' replicas are leftovers of the deleted pipeline, and don't
-        // count.
-        if slot.content != Content::Vacant {
-            return Ok(());
-        }
-        if let Some(member) = members.iter().find(|it| it.is_active() && it.pipeline(name).is_some()) {
-            return Err(still_held(name, &member.name));
-        }
-        Ok(())
     }
 
     /// Changes a pipeline's definition on all servers, and waits for its leader.
@@ -249,9 +228,8 @@ impl Cluster {
 
     /// Returns how many voters a pipeline should have before a request that creates or changes it succeeds.
     fn wanted_voters(&self) -> usize {
-        let alive = self.membership.members().iter().filter(|it| it.state == State::Alive).count();
         // Three voters are enough to survive the loss of one server.
-        alive.min(3)
+        (self.raft.connected_nodes().len() + 1).min(3)
     }
 
     /// Whether a pipeline is available, and has at least this many voters.
@@ -298,11 +276,4 @@ fn ensure_no_majority_remains(voters: &[String], confirmed: &BTreeSet<String>) -
     let text =
         format!("the pipeline is deleted, but `{names}` may still accept its events, and then erase them");
     Err(Refusal::Failed(Problem::new(text).help("check that those servers are down, or no longer list it")))
-}
-
-/// Returns the refusal for a name that is missing from the list, while the server `holder` has its replica.
-fn still_held(name: &str, holder: &str) -> Refusal {
-    let text = format!("`{holder}` has a pipeline `{name}` that is currently missing from the pipeline list");
-    let help = "retry once that server has restored the list entry";
-    Refusal::Later(Problem::new(text).help(help))
 }
