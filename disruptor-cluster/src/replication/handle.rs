@@ -76,6 +76,12 @@ impl Replication {
         self.status.borrow().clone()
     }
 
+    /// Returns the current role, without copying the status.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        self.status.borrow().role
+    }
+
     /// Returns further details of the current status.
     #[must_use]
     pub fn details(&self) -> Details {

@@ -215,7 +215,7 @@ impl Cluster {
     }
 
     pub(crate) fn leads(&self, name: &str) -> bool {
-        self.status(name).is_some_and(|status| status.role == Role::Leader)
+        self.with_replication(name, Replication::role) == Some(Role::Leader)
     }
 
     /// Returns the pipeline's leader, if that is another server. Returns `None` if the status names this

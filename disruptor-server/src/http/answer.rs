@@ -2,6 +2,8 @@
 //! the leader, tracing, counting and logging. A new check belongs in `guard.rs`, because a WebSocket's frames
 //! don't come through here.
 
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use axum::body::Body;
@@ -9,6 +11,7 @@ use axum::http::header::{ACCEPT_ENCODING, ALLOW, SEC_WEBSOCKET_VERSION};
 use axum::http::{HeaderValue, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Code;
+use tokio::time::Sleep;
 use tracing::Span;
 
 use super::access::{Access, Caller};
@@ -84,6 +87,21 @@ pub(super) struct Started<'a> {
 }
 
 impl Started<'_> {
+    /// Waits for a call's reply. If [`finish`](Self::finish) would add nothing to it, this counts it, and
+    /// returns its JSON, which ends the request.
+    pub(super) fn poll_plain_reply(
+        &mut self,
+        timer: &mut Option<Pin<Box<Sleep>>>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Vec<u8>>> {
+        ready!(self.routed.poll(self.app, timer, context));
+        let is_plain =
+            self.amendments.warnings.is_empty() && self.line_to_log.is_none() && self.span.is_disabled();
+        let (Routed::Replied(text), true) = (&mut self.routed, is_plain) else { return Poll::Ready(None) };
+        self.app.counters.count_answers(StatusCode::OK.as_u16(), 1);
+        Poll::Ready(Some(std::mem::take(text)))
+    }
+
     pub(super) async fn finish(self) -> Response {
         let Self { app, caller, .. } = self;
         let response = self.routed.response(app).await;
@@ -107,7 +125,7 @@ impl Started<'_> {
 /// value is `None` if another server of the cluster has forwarded the request.
 #[inline]
 fn identify<'c, B>(app: &Shared, client: &'c Client, request: &Request<B>) -> (Caller, Option<&'c Client>) {
-    match forward::forwarded_for(request.headers()) {
+    match app.cluster.as_ref().and_then(|_| forward::forwarded_for(request.headers())) {
         // Trust the forwarded address only if `client` is a server of the cluster. That server has already
         // applied the limits to the original sender.
         Some(address) if app.is_member(client) => (Caller { address }, None),

@@ -203,7 +203,9 @@ impl Leader {
     /// Finds the server to forward a request with these headers to. Returns `None` if this server leads the
     /// pipeline, or if the pipeline isn't replicated.
     pub(super) async fn find(app: &App, pipeline: &str, headers: &HeaderMap) -> Result<Option<Self>> {
-        let Some(cluster) = app.cluster.clone() else { return Ok(None) };
+        let Some(cluster) = app.cluster.as_ref().filter(|it| !it.leads(pipeline)).cloned() else {
+            return Ok(None);
+        };
         let Some(status) = wait_for_status(app, &cluster, pipeline).await else { return Ok(None) };
         if status.role == Role::Leader {
             return Ok(None);

@@ -197,11 +197,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 self.input.parse();
             }
             // If the parser has found no request, the next iteration reads more, or ends the loop.
-            let Some(next) = self.input.parsed.take() else { continue };
-            if self.must_wait(&next.request) {
-                self.input.parsed = Some(next);
+            let Some(next) = &self.input.parsed else { continue };
+            // A request may have to wait until the requests in flight have their responses.
+            let account = || self.app.memory.client(self.client.address);
+            if !self.queue.is_empty()
+                && (needs_earlier_results(&next.request) || !self.queue.reserve_for_overlap(account))
+            {
                 break;
             }
+            let Some(next) = self.input.parsed.take() else { break };
             self.last_request = Instant::now();
             let starting = self.starting(next.request, self.last_request);
             // `poll_may_start`, in the loop's condition, polls this future for the first time.
@@ -236,17 +240,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         self.input.poll_read(self.stream, is_idle, account, context)
     }
 
-    /// Whether a request can't start until the requests in flight have their responses.
-    #[inline]
-    fn must_wait(&mut self, request: &Request<Bytes>) -> bool {
-        if self.queue.is_empty() {
-            return false;
-        }
-        let Self { app, client, .. } = *self;
-        needs_earlier_results(request)
-            || !self.queue.reserve_for_overlap(|| app.memory.client(client.address))
-    }
-
     /// Returns the future that checks and starts a request.
     #[inline]
     fn starting(&self, request: Request<Bytes>, now: Instant) -> BoxFuture<'a, Started<'a>> {
@@ -270,7 +263,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             self.output.is_closing = self.queue.is_empty() && self.app.is_stopping();
             // `push` takes the current time, but only for renewing its cached `date` header. `last_request`
             // is close enough for that.
-            self.output.push(response, self.last_request);
+            self.output.push(&response, self.last_request);
             has_responses = true;
         }
         has_responses
@@ -343,12 +336,11 @@ async fn route(
     app: &Shared,
     caller: Caller,
     access: Access,
-    request: Request<Bytes>,
+    mut request: Request<Bytes>,
     on_logged: OnLogged<'_>,
 ) -> Routed {
-    let (parts, body) = request.into_parts();
-    let path = parts.uri.path();
-    let headers = &parts.headers;
+    let body = std::mem::take(request.body_mut());
+    let (path, headers) = (request.uri().path(), request.headers());
     // The fast path's parser accepts only two kinds of paths, both without a query string: a service's call
     // or query, and a pipeline's events.
     if let Some(target) = parse_service_target(path) {

@@ -16,8 +16,11 @@ use crate::http::body::Unsent;
 /// No further response is added while this many bytes wait for the client.
 const MAX_BATCH_BYTES: usize = 32 << 10;
 
-/// A response with its whole body.
-pub(super) type Answer = Response<Bytes>;
+pub(super) enum Answer {
+    /// The body of a response with the status 200, and no header but its type.
+    Json(Vec<u8>),
+    Whole(Response<Bytes>),
+}
 
 /// Reads the whole body of a response. A body of one chunk isn't copied.
 pub(super) async fn collect_body(response: Response) -> Answer {
@@ -28,7 +31,7 @@ pub(super) async fn collect_body(response: Response) -> Answer {
             text = if text.is_empty() { data } else { [text, data].concat().into() };
         }
     }
-    Response::from_parts(parts, text)
+    Answer::Whole(Response::from_parts(parts, text))
 }
 
 /// The sending side of a connection.
@@ -57,33 +60,40 @@ impl Output {
 
     /// Adds a response to the buffer, without sending it. `now` only decides whether the cached `date` header
     /// is renewed.
-    pub(super) fn push(&mut self, answer: Answer, now: Instant) {
-        let (into, status, text) = (&mut self.bytes, answer.status(), answer.body());
-        let reason = status.canonical_reason().unwrap_or_default();
-        for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
-            into.extend_from_slice(part.as_bytes());
-        }
-        let mut push_header = |name: &str, value: &[u8]| {
-            for part in [name.as_bytes(), b": ", value, b"\r\n"] {
-                into.extend_from_slice(part);
+    pub(super) fn push(&mut self, answer: &Answer, now: Instant) {
+        let response = match answer {
+            Answer::Whole(response) => response,
+            Answer::Json(text) => {
+                self.bytes.extend_from_slice(b"HTTP/1.1 200 OK\r\ncontent-type: application/json\r\n");
+                self.end_head(Some(text.len()), now);
+                return self.bytes.extend_from_slice(text);
             }
         };
-        for (name, value) in answer.headers() {
-            push_header(name.as_str(), value.as_bytes());
+        let (status, text) = (response.status(), response.body());
+        let reason = status.canonical_reason().unwrap_or_default();
+        for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
+            self.bytes.extend_from_slice(part.as_bytes());
+        }
+        for (name, value) in response.headers() {
+            push_header(&mut self.bytes, name.as_str(), value.as_bytes());
         }
         // A 204 must not have a length (RFC 9110, section 8.6).
-        if status != StatusCode::NO_CONTENT {
-            push_header("content-length", itoa::Buffer::new().format(text.len()).as_bytes());
-        }
-        push_header("date", self.date.current_text(now).as_bytes());
-        if self.is_closing {
-            push_header("connection", b"close");
-        }
-        into.extend_from_slice(b"\r\n");
-        match answer.extensions().get::<Unsent>() {
+        self.end_head((status != StatusCode::NO_CONTENT).then_some(text.len()), now);
+        match response.extensions().get::<Unsent>() {
             Some(unsent) => self.large_body = Some((text.clone(), unsent.clone())),
-            None => into.extend_from_slice(text),
+            None => self.bytes.extend_from_slice(text),
         }
+    }
+
+    fn end_head(&mut self, length: Option<usize>, now: Instant) {
+        if let Some(length) = length {
+            push_header(&mut self.bytes, "content-length", itoa::Buffer::new().format(length).as_bytes());
+        }
+        push_header(&mut self.bytes, "date", self.date.current_text(now).as_bytes());
+        if self.is_closing {
+            push_header(&mut self.bytes, "connection", b"close");
+        }
+        self.bytes.extend_from_slice(b"\r\n");
     }
 
     /// Writes and flushes the buffered responses, and then empties the buffer. After `Pending`, the next call
@@ -114,6 +124,14 @@ impl Output {
         }
         Poll::Ready(Ok(()))
     }
+}
+
+#[inline]
+fn push_header(into: &mut Vec<u8>, name: &str, value: &[u8]) {
+    into.extend_from_slice(name.as_bytes());
+    into.extend_from_slice(b": ");
+    into.extend_from_slice(value);
+    into.extend_from_slice(b"\r\n");
 }
 
 /// The current time in HTTP date format. It changes once per second.

@@ -1,16 +1,14 @@
 //! Parses the requests that suit the fast path, and leaves the bytes of all others untouched for hyper.
 
 use std::mem::MaybeUninit;
+use std::ops::Range;
 
 use axum::body::Bytes;
-use axum::http::header::{
-    CONNECTION, CONTENT_LENGTH, EXPECT, HeaderName, ORIGIN, TRANSFER_ENCODING, UPGRADE,
-};
-use axum::http::{HeaderMap, HeaderValue, Method, Request, Uri};
+use axum::http::{HeaderName, HeaderValue, Method, Request, Uri};
 use bytes::{Buf, BytesMut};
 use httparse::Status;
 
-use crate::http::headers::{IDEMPOTENCY_KEY, prefers_ndjson};
+use crate::http::headers::IDEMPOTENCY_KEY;
 use crate::http::target::{parse_publish_target, parse_service_target};
 
 /// The maximum size of a request on the fast path, including its head.
@@ -38,23 +36,31 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
         _ => return Err(Unusual),
     };
     let body_bytes = check_head(&head, head_bytes)?;
-    // The request must own its path and its header values. One copy of the head serves them all, and leaves
-    // `read` intact in case the request goes to hyper after all.
-    let copy = HeadCopy::new(&read[..head_bytes]);
-    let headers = to_map(head.headers, &copy).ok_or(Unusual)?;
-    // A client that asks for NDJSON gets its acknowledgements as a streamed response, which the fast path
-    // can't send.
-    if prefers_ndjson(&headers) {
+    if !head.headers.iter().all(is_supported) {
         return Err(Unusual);
     }
     if read.len() < head_bytes + body_bytes {
         return Ok(None);
     }
-    let path = copy.share(head.path.unwrap_or_default().as_bytes());
-    let uri = Uri::from_maybe_shared(path).map_err(|_| Unusual)?;
-    read.advance(head_bytes);
-    let body = read.split_to(body_bytes).freeze();
-    Ok(Some(post_request(uri, headers, body)))
+    // The request shares the buffer, which `head` borrows. So first note where its parts are.
+    let place = |part: &[u8]| Place::of(part, read);
+    let path = place(head.path.unwrap_or_default().as_bytes());
+    let (mut places, count) = ([[Place::default(); 2]; MAX_HEADERS], head.headers.len());
+    for (places, header) in places.iter_mut().zip(&*head.headers) {
+        *places = [place(header.name.as_bytes()), place(header.value)];
+    }
+    let mut bytes = read.split_to(head_bytes + body_bytes).freeze();
+    let mut request = Request::new(Bytes::new());
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = Uri::from_maybe_shared(bytes.slice(path.range())).expect("the path is plain");
+    for [name, value] in &places[..count] {
+        let value =
+            HeaderValue::from_maybe_shared(bytes.slice(value.range())).expect("httparse checks values");
+        request.headers_mut().append(parse_name(&bytes[name.range()]), value);
+    }
+    bytes.advance(head_bytes);
+    *request.body_mut() = bytes;
+    Ok(Some(request))
 }
 
 /// Fails unless the method, the version, the path and the size of a request suit the fast path. Returns the
@@ -75,44 +81,28 @@ fn check_head(head: &httparse::Request<'_, '_>, head_bytes: usize) -> Result<usi
     Ok(body_bytes)
 }
 
-#[inline]
-fn post_request(uri: Uri, headers: HeaderMap, body: Bytes) -> Request<Bytes> {
-    let mut request = Request::new(body);
-    *request.method_mut() = Method::POST;
-    *request.uri_mut() = uri;
-    *request.headers_mut() = headers;
-    request
+/// Where a part of a request is, within `MAX_REQUEST_BYTES`.
+#[derive(Clone, Copy, Default)]
+struct Place {
+    start: u16,
+    length: u16,
 }
 
-/// One copy of a request's head, which the path and the values of the headers share.
-struct HeadCopy {
-    bytes: Bytes,
-    /// The address at which the head begins in the read buffer.
-    original_address: usize,
-}
-
-impl HeadCopy {
-    #[inline]
-    fn new(original: &[u8]) -> Self {
-        Self { bytes: Bytes::copy_from_slice(original), original_address: original.as_ptr().addr() }
+impl Place {
+    fn of(part: &[u8], request: &[u8]) -> Self {
+        // An empty slice may point anywhere, so its address gives no offset.
+        let start = part.first().and_then(|first| request.element_offset(first)).unwrap_or(0);
+        Self { start: start as u16, length: part.len() as u16 }
     }
 
-    /// Takes a slice of the original head, and returns the same range of the copy, without copying it again.
-    #[inline]
-    fn share(&self, part: &[u8]) -> Bytes {
-        // An empty slice may point anywhere, so its address gives no offset.
-        if part.is_empty() {
-            return Bytes::new();
-        }
-        let start = part.as_ptr().addr().wrapping_sub(self.original_address);
-        self.bytes.slice(start..start + part.len())
+    fn range(self) -> Range<usize> {
+        self.start.into()..(self.start + self.length).into()
     }
 }
 
 /// Returns the length of the body, if exactly one header states it.
 fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
-    let mut lengths =
-        headers.iter().filter(|header| header.name.eq_ignore_ascii_case(CONTENT_LENGTH.as_str()));
+    let mut lengths = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("content-length"));
     let digits = lengths.next()?.value;
     let is_repeated = lengths.next().is_some();
     // Check the digits first, because `parse` would also accept a sign, as in `+2`.
@@ -122,36 +112,27 @@ fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
     str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Returns the headers, unless one is invalid, or requires something that the fast path doesn't support.
-fn to_map(headers: &[httparse::Header<'_>], copy: &HeadCopy) -> Option<HeaderMap> {
-    let mut map = HeaderMap::with_capacity(headers.len());
-    for header in headers {
-        let name = parse_name(header.name)?;
-        if !is_supported(&name, header.value) {
-            return None;
-        }
-        let value = HeaderValue::from_maybe_shared(copy.share(header.value)).ok()?;
-        map.append(name, value);
-    }
-    Some(map)
-}
-
 #[inline]
-fn parse_name(name: &str) -> Option<HeaderName> {
+fn parse_name(name: &[u8]) -> HeaderName {
     // The `http` crate doesn't know this name, so parsing it would allocate.
-    if name.eq_ignore_ascii_case(IDEMPOTENCY_KEY.as_str()) {
-        return Some(IDEMPOTENCY_KEY);
+    if name.eq_ignore_ascii_case(IDEMPOTENCY_KEY.as_ref()) {
+        return IDEMPOTENCY_KEY;
     }
-    HeaderName::from_bytes(name.as_bytes()).ok()
+    HeaderName::from_bytes(name).expect("httparse checks names")
 }
 
 /// Whether a request with this header can take the fast path.
 #[inline]
-fn is_supported(name: &HeaderName, value: &[u8]) -> bool {
-    if *name == CONNECTION {
-        return value.eq_ignore_ascii_case(b"keep-alive");
+fn is_supported(header: &httparse::Header<'_>) -> bool {
+    let is = |name: &str| header.name.eq_ignore_ascii_case(name);
+    if is("connection") {
+        return header.value.eq_ignore_ascii_case(b"keep-alive");
     }
-    ![EXPECT, ORIGIN, TRANSFER_ENCODING, UPGRADE].contains(name)
+    // Acknowledgements in NDJSON are a streamed response, which the fast path can't send.
+    if is("accept") {
+        return !header.value.windows(6).any(|word| word.eq_ignore_ascii_case(b"ndjson"));
+    }
+    !(is("expect") || is("origin") || is("transfer-encoding") || is("upgrade"))
 }
 
 #[cfg(test)]

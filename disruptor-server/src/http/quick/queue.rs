@@ -7,11 +7,12 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use disruptor_engine::memory::{Account, Reservation, Use};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, MaybeDone};
+use tokio::time::Sleep;
 
 use super::output::{Answer, collect_body};
 use crate::http::answer::Started;
@@ -46,6 +47,8 @@ pub(super) struct Queue<'a> {
     requests: VecDeque<Entry<'a>>,
     /// The end of the oldest request, once that has started.
     finishing: Option<BoxFuture<'a, Answer>>,
+    /// The timeout of the oldest request, if that is a call.
+    timer: Option<Pin<Box<Sleep>>>,
     bytes: usize,
     is_newest_logged: &'a Logged,
     /// Without this reservation, one request runs at a time.
@@ -59,7 +62,14 @@ struct Entry<'a> {
 
 impl<'a> Queue<'a> {
     pub(super) fn new(logged: &'a Logged) -> Self {
-        Self { requests: VecDeque::new(), finishing: None, bytes: 0, is_newest_logged: logged, memory: None }
+        Self {
+            requests: VecDeque::new(),
+            finishing: None,
+            timer: None,
+            bytes: 0,
+            is_newest_logged: logged,
+            memory: None,
+        }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -113,19 +123,29 @@ impl<'a> Queue<'a> {
     /// Later requests needn't be polled here. `poll_ready_for_next` polls each of them until the pipeline has
     /// its events. After that, a request only waits for the sync to the disk.
     pub(super) fn poll_response(&mut self, context: &mut Context<'_>) -> Option<Answer> {
-        let is_newest = self.requests.len() == 1;
-        let oldest = &mut self.requests.front_mut()?.starting;
-        if self.finishing.is_none() && oldest.poll_unpin(context).is_ready() {
-            if is_newest {
-                // A `MaybeDone` mustn't be polled once its output is taken.
-                self.is_newest_logged.set(true);
-            }
-            let started = Pin::new(oldest).take_output()?;
-            self.finishing = Some(Box::pin(async { collect_body(started.finish().await).await }));
-        }
-        let Poll::Ready(response) = self.finishing.as_mut()?.poll_unpin(context) else { return None };
+        let Poll::Ready(answer) = self.poll_oldest(context) else { return None };
         self.finishing = None;
         self.bytes -= self.requests.pop_front()?.bytes;
-        Some(response)
+        Some(answer)
+    }
+
+    fn poll_oldest(&mut self, context: &mut Context<'_>) -> Poll<Answer> {
+        if let Some(finishing) = &mut self.finishing {
+            return finishing.poll_unpin(context);
+        }
+        let is_newest = self.requests.len() == 1;
+        let Some(Entry { starting, .. }) = self.requests.front_mut() else { return Poll::Pending };
+        ready!(starting.poll_unpin(context));
+        if is_newest {
+            // A `MaybeDone` mustn't be polled once its output is taken.
+            self.is_newest_logged.set(true);
+        }
+        let started = Pin::new(&mut *starting).output_mut().expect("it is done");
+        if let Some(text) = ready!(started.poll_plain_reply(&mut self.timer, context)) {
+            return Poll::Ready(Answer::Json(text));
+        }
+        let started = Pin::new(starting).take_output().expect("it is done");
+        let finishing = async { collect_body(started.finish().await).await };
+        self.finishing.insert(Box::pin(finishing)).poll_unpin(context)
     }
 }

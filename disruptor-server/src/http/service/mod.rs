@@ -5,41 +5,40 @@ mod contract;
 mod failure;
 mod input;
 mod operate;
+mod routed;
 mod wait;
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, HeaderValue};
-use axum::response::{IntoResponse, Response};
+use axum::http::HeaderMap;
+use axum::response::Response;
 use disruptor_api::Code;
 use disruptor_cluster::Turn;
-use disruptor_engine::memory::{Reservation, Use};
-use disruptor_service::CallError;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
 use super::access::{Access, Caller};
-use super::body::{COPIES, FREE_BYTES, read_all, with_reservation};
+use super::body::{COPIES, FREE_BYTES, read_all};
 use super::extract::{Path, Query};
 use super::idempotency::idempotency_key;
 use super::lookup::{find, service_of};
 use super::problem::{ApiError, Result};
 use super::target::{Route, Target};
 use crate::app::App;
-use crate::services::{Answers, QueryLimits, Responding, ServiceHost};
+use crate::services::{Answers, QueryLimits, ServiceHost};
 use failure::to_http_error;
 use input::{DEFAULT_TIMEOUT_SECONDS, SIZE_HELP, check_size, check_timeout, decode, no_input};
+use routed::{Call, json_response};
 use wait::{read_index, run_queries, send_with_retries};
 
 pub(super) use connect::{__path_connect, connect};
 pub(super) use contract::{__path_service_contract, service_contract};
 pub(super) use operate::*;
+pub(super) use routed::Routed;
 
 /// The options of a call.
 #[derive(Clone, Copy, Debug, Default, Deserialize, IntoParams)]
@@ -193,41 +192,6 @@ pub(super) struct Request<'a> {
     pub(super) headers: &'a HeaderMap,
 }
 
-/// What a handler leaves behind.
-pub(super) enum Routed {
-    Answered(Response),
-    /// A call that is in the log.
-    Called {
-        service: Arc<ServiceHost>,
-        responding: Responding,
-        caller: Caller,
-        deadline: Instant,
-        /// It keeps the body and the expected reply counted in the budget.
-        _memory: Option<Reservation>,
-    },
-}
-
-impl Routed {
-    pub(super) async fn response(self, app: &App) -> Response {
-        let (service, responding, caller, deadline, _memory) = match self {
-            Self::Answered(response) => return response,
-            Self::Called { service, responding, caller, deadline, _memory } => {
-                (service, responding, caller, deadline, _memory)
-            }
-        };
-        let replied = tokio::time::timeout_at(deadline.into(), responding).await;
-        match replied.unwrap_or(Err(CallError::Timeout.into())) {
-            Ok(replied) => {
-                let bytes = replied.text.len();
-                let account = || app.memory.account(&service.name).with_client(caller.address);
-                let memory = (bytes > FREE_BYTES).then(|| account().charge(Use::Requests, bytes));
-                json_response(replied.text, memory)
-            }
-            Err(error) => to_http_error(&service, Route::Call, error).into_response(),
-        }
-    }
-}
-
 async fn respond(app: &App, request: Request<'_>, body: Body) -> Result<Response> {
     Ok(start(app, request, body).await?.response(app).await)
 }
@@ -264,7 +228,7 @@ pub(super) async fn start(app: &App, request: Request<'_>, body: Body) -> Result
             let responding =
                 send_with_retries(app, &service, arrived, timeout, call).await.map_err(failure)?;
             let (deadline, _memory) = (arrived + timeout, memory.into_reservation());
-            Ok(Routed::Called { service, responding, caller, deadline, _memory })
+            Ok(Routed::Called(Call { service, responding, caller, deadline, _memory }))
         }
         Route::Query(query) => {
             let (limits, _turn) = limits_of_query(app, &service, options, arrived, timeout).await?;
@@ -275,16 +239,6 @@ pub(super) async fn start(app: &App, request: Request<'_>, body: Body) -> Result
             let replied = list.pop().expect("the query has an answer").map_err(failure)?;
             Ok(Routed::Answered(json_response(replied.text, (memory.bytes() > 0).then_some(memory))))
         }
-    }
-}
-
-/// Returns a response that holds `memory` until the client has received it.
-fn json_response(text: Vec<u8>, memory: Option<Reservation>) -> Response {
-    let mut response = Response::new(Body::empty());
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    match memory {
-        Some(memory) => with_reservation(response.into_parts().0, text.into(), memory),
-        None => response.map(|_| text.into()),
     }
 }
 
