@@ -36,8 +36,8 @@ const TICK: Duration = Duration::from_millis(1);
 const VARIABLES: [&str; 8] = ["HOME", "LANG", "LC_ALL", "LOGNAME", "PATH", "TMPDIR", "TZ", "USER"];
 
 const NOT_IDLE: &str = "it doesn't just wait for input, so a stray line could pass for a response. If it has an \
-    event loop or timers, as in Node.js, Java or Go, set `envelope: true` and respond with \
-    {\"sequence\": N, \"response\": …}. If it is slow to start, raise `timeout`";
+    event loop or timers, as in Node.js, Java or Go, respond with {\"sequence\": N, \"response\": …}, \
+    which needs `envelope: true`. If it is slow to start, raise `timeout`";
 
 /// A response that names its event.
 #[derive(Deserialize)]
@@ -59,7 +59,10 @@ pub(super) enum Trouble {
 
 fn stray_line(what: &str, output: &[u8]) -> String {
     let output = String::from_utf8_lossy(&output[..output.len().min(200)]);
-    format!("it has written {what}: {:?}; print logs to stderr", output.trim_end())
+    format!(
+        "it has written {what}: {:?}; respond in order, one line each, and log to stderr",
+        output.trim_end()
+    )
 }
 
 /// A running program. Dropping this value stops the program.
@@ -74,6 +77,7 @@ pub(super) struct Program {
     last_error_line: String,
     /// Whether the program is told the sequences of its events.
     may_name: bool,
+    has_named: bool,
     is_new: bool,
     /// Whether its last responses were named, or left it idle.
     has_caught_up: bool,
@@ -87,6 +91,8 @@ impl Program {
             .args(arguments)
             .env_clear()
             .envs(VARIABLES.iter().filter_map(|key| Some((key, std::env::var_os(key)?))))
+            // Otherwise a flushed log line could arrive alone, while Python holds the response back.
+            .env("PYTHONUNBUFFERED", "1")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -109,6 +115,7 @@ impl Program {
             has_closed_output: false,
             last_error_line: String::new(),
             may_name,
+            has_named: false,
             is_new: true,
             has_caught_up: false,
         })
@@ -121,10 +128,21 @@ impl Program {
         events: &[Sequence],
         timeout: Duration,
     ) -> Result<Vec<u8>, Trouble> {
-        self.begin(&mut lines, timeout).map_err(|reason| Trouble::Before(self.describe(reason)))?;
-        let responses =
-            self.exchange(lines, events.len(), timeout).and_then(|()| self.confirm(events, timeout));
-        responses.map_err(|reason| Trouble::After(self.describe(reason)))
+        let (mut responses, mut rest) = (Vec::new(), events);
+        while !rest.is_empty() {
+            let trouble = if responses.is_empty() { Trouble::Before } else { Trouble::After };
+            self.begin(&mut lines, timeout).map_err(|reason| trouble(self.describe(reason)))?;
+            // Among unnamed responses, a stray line could make up for a missing one. So they come singly.
+            let (count, bytes) = match memchr::memchr(b'\n', lines) {
+                Some(end) if !self.has_named => (1, end + 1),
+                _ => (rest.len(), lines.len()),
+            };
+            self.exchange(&lines[..bytes], count, timeout)
+                .and_then(|()| self.confirm(&rest[..count], &mut responses, timeout))
+                .map_err(|reason| Trouble::After(self.describe(reason)))?;
+            (lines, rest) = (&lines[bytes..], &rest[count..]);
+        }
+        Ok(responses)
     }
 
     /// Fails unless the program is ready for `lines`, and has written nothing since its last responses.
@@ -153,7 +171,10 @@ impl Program {
         while responses < count {
             unsent = &unsent[self.send(unsent)..];
             let Some(time_left) = timeout.checked_sub(last_response.elapsed()) else {
-                return Err("it hasn't responded within `timeout`; does it flush each line?".to_owned());
+                return Err(
+                    "it hasn't responded within `timeout`; flush a line for each event, if only `null`"
+                        .to_owned(),
+                );
             };
             self.receive(time_left, !unsent.is_empty());
             if let new @ 1.. = memchr::memchr_iter(b'\n', &self.received[searched_bytes..]).count() {
@@ -169,35 +190,28 @@ impl Program {
         if unsent.is_empty() { self.check_surplus(count, 0) } else { Err(self.surplus()) }
     }
 
-    /// Returns the received lines, without their names, once it is certain that they respond to `events`.
-    fn confirm(&mut self, events: &[Sequence], timeout: Duration) -> Result<Vec<u8>, String> {
-        let (mut named, mut unnamed) = (Vec::new(), None);
+    /// Moves the received lines to `into`, without their names, and fails unless they respond to `events`.
+    fn confirm(&mut self, events: &[Sequence], into: &mut Vec<u8>, timeout: Duration) -> Result<(), String> {
         for (line, event) in self.received.split(|byte| *byte == b'\n').zip(events) {
             let line = line.trim_ascii();
-            match self.may_name.then(|| serde_json::from_slice::<Named<'_>>(line).ok()).flatten() {
-                Some(it) if it.sequence == *event => named.extend(it.response.get().bytes().chain(*b"\n")),
-                Some(_) => return Err(stray_line("a response out of order", line)),
-                None if line.is_empty() || str::from_utf8(line).is_ok() && is_value(line) => {
-                    unnamed = Some(line)
+            let named = serde_json::from_slice::<Named<'_>>(line).ok().filter(|_| self.may_name);
+            self.has_named |= named.is_some();
+            into.extend_from_slice(match named {
+                Some(it) if it.sequence == *event => it.response.get().as_bytes(),
+                _ if self.has_named => {
+                    return Err(stray_line("a line that doesn't name the next event", line));
                 }
-                None => return Err(stray_line("a line that isn't JSON", line)),
-            }
+                _ if line.is_empty() || str::from_utf8(line).is_ok() && is_value(line) => line,
+                _ => return Err(stray_line("a line that isn't JSON", line)),
+            });
+            into.push(b'\n');
         }
-        match unnamed {
-            None => {
-                self.has_caught_up = true;
-                self.received.clear();
-                Ok(named)
-            }
-            Some(line) if !named.is_empty() => Err(stray_line("a line that names no event", line)),
-            Some(_) => {
-                let length = self.received.len();
-                self.has_caught_up =
-                    self.wait_until(timeout, |it| it.received.len() > length || it.is_idle());
-                self.check_surplus(events.len(), 0)?;
-                Ok(mem::take(&mut self.received))
-            }
-        }
+        let length = self.received.len();
+        self.has_caught_up =
+            self.has_named || self.wait_until(timeout, |it| it.received.len() > length || it.is_idle());
+        self.check_surplus(events.len(), 0)?;
+        self.received.clear();
+        Ok(())
     }
 
     /// Fails if the program has written anything since its last responses.
@@ -370,6 +384,13 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_stray_line_makes_up_for_no_missing_one() {
+        let mut program = shell("read a; echo 7; echo 1; read b; read c; echo 3; read d");
+        let stray = ask(&mut program, "1\n2\n3\n");
+        assert!(matches!(&stray, Err(Trouble::After(text)) if text.contains("more lines")), "{stray:?}");
+    }
+
     /// The child's timer keeps the program from being idle.
     fn restless(script: &str, may_name: bool) -> Program {
         let command = ["sh", "-c", &format!("sleep 600 >&- 2>&- & {script}")].map(str::to_owned);
@@ -400,8 +421,9 @@ mod tests {
     fn program_gets_no_secrets_of_the_server() {
         let script = r#"read line; echo \"$(env | cut -d= -f1)\""#;
         let names = ask(&mut shell(script), "a\n").expect("answered").replace('"', "");
-        let is_known =
-            |name: &str| VARIABLES.contains(&name) || ["PWD", "SHLVL", "_", "OLDPWD"].contains(&name);
+        let is_known = |name: &str| {
+            VARIABLES.contains(&name) || ["PWD", "SHLVL", "_", "OLDPWD", "PYTHONUNBUFFERED"].contains(&name)
+        };
         assert!(names.split_whitespace().all(is_known), "{names}");
     }
 }
