@@ -2,8 +2,8 @@
 //! the first request of any other kind. `tests/api/paths.rs` compares the two paths.
 //!
 //! Hyper can't start a request before it has answered the one before. With 64 connections of `wrk` on two
-//! cores, and without a router or a header timeout, it has 0.77 of this path's rate for publishes, 0.88 for
-//! calls, and 0.67 for calls that are pipelined 16 deep.
+//! cores, and without a router or a header timeout, it has at most 0.77 of this path's rate for publishes, 0.88
+//! for calls, and 0.67 for calls that are pipelined 16 deep.
 //!
 //! A client may send requests without waiting for their responses. A request starts only once the one before
 //! it has its place in the log, so they are logged in order and still share a sync. Responses keep the same

@@ -160,6 +160,16 @@ mod tests {
     }
 
     #[test]
+    fn http_takes_every_header_that_httparse_does() {
+        let is_taken = |header: &[u8]| {
+            let request = [HEAD.as_bytes(), header, b"\r\nContent-Length: 0\r\n\r\n"].concat();
+            matches!(take_request(&mut request[..].into()), Ok(Some(_)))
+        };
+        assert!((0..=255).filter(|byte| is_taken(&[b'a', *byte, b':', b'1'])).count() > 70);
+        assert!((0..=255).filter(|byte| is_taken(&[b'a', b':', b'1', *byte, b'1'])).count() > 220);
+    }
+
+    #[test]
     fn unusual_requests_are_left_as_they_are() {
         let length = "Content-Length: 2\r\n";
         for text in [

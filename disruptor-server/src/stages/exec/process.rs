@@ -194,7 +194,9 @@ impl Program {
     fn confirm(&mut self, events: &[Sequence], into: &mut Vec<u8>, timeout: Duration) -> Result<(), String> {
         for (line, event) in self.received.split(|byte| *byte == b'\n').zip(events) {
             let line = line.trim_ascii();
-            let named = serde_json::from_slice::<Named<'_>>(line).ok().filter(|_| self.may_name);
+            // serde would also take an array of two.
+            let may_name = self.may_name && line.starts_with(b"{");
+            let named = serde_json::from_slice::<Named<'_>>(line).ok().filter(|_| may_name);
             self.has_named |= named.is_some();
             into.extend_from_slice(match named {
                 Some(it) if it.sequence == *event => it.response.get().as_bytes(),
@@ -403,7 +405,7 @@ mod tests {
         let refused = Err(Trouble::Before(NOT_IDLE.to_owned()));
         assert_eq!(restless("cat", false).ask(b"1\n", &[0], second), refused);
         let mut unnamed = restless("cat", true);
-        assert_eq!(unnamed.ask(b"1\n", &[0], second).expect("it was silent for long enough"), b"1\n");
+        assert_eq!(unnamed.ask(b"[0,1]\n", &[0], second).expect("it was silent"), b"[0,1]\n");
         assert_eq!(unnamed.ask(b"2\n", &[1], second), refused);
 
         let respond = r#"echo "{\"sequence\": $n, \"response\": [$n]}""#;
