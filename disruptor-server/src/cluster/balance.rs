@@ -190,7 +190,8 @@ impl Cluster {
 
     /// Calls `on_offer` for each movable replica that leads.
     fn movable(&self, on_offer: impl Fn(&mut Balancing)) -> Movable {
-        let (mut movable, now) = (Movable::new(), Instant::now());
+        let mut movable = Movable::new();
+        let now = Instant::now();
         for (name, replica) in lock(&self.replicas).iter_mut() {
             let Some(status) = replica.replication.as_ref().map(Replication::status) else { continue };
             // The balancer must not undo an operator's promotion.

@@ -97,7 +97,10 @@ impl Started<'_> {
         ready!(self.routed.poll(self.app, timer, context));
         let is_plain =
             self.amendments.warnings.is_empty() && self.line_to_log.is_none() && self.span.is_disabled();
-        let (Routed::Replied(text), true) = (&mut self.routed, is_plain) else { return Poll::Ready(None) };
+        if !is_plain {
+            return Poll::Ready(None);
+        }
+        let Routed::Replied(text) = &mut self.routed else { return Poll::Ready(None) };
         self.app.counters.count_answers(StatusCode::OK.as_u16(), 1);
         Poll::Ready(Some(std::mem::take(text)))
     }

@@ -340,7 +340,8 @@ async fn route(
     on_logged: OnLogged<'_>,
 ) -> Routed {
     let body = std::mem::take(request.body_mut());
-    let (path, headers) = (request.uri().path(), request.headers());
+    let path = request.uri().path();
+    let headers = request.headers();
     // The fast path's parser accepts only two kinds of paths, both without a query string: a service's call
     // or query, and a pipeline's events.
     if let Some(target) = parse_service_target(path) {

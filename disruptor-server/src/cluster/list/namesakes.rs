@@ -4,8 +4,8 @@
 //! restore. A pipeline from the configuration needs an answer from every voter, because a silent one
 //! may have the data. An operator's request needs none from a server that is known to be down.
 //!
-//! A request is [`wire::HAS_PIPELINE`] or [`wire::HAS_REPLICA`], and the name. The response is one byte, which is 1 if the server has
-//! the pipeline's data.
+//! A request is [`wire::HAS_PIPELINE`] or [`wire::HAS_REPLICA`], and the name. The response is one byte, which
+//! is 1 if the server has what was asked for.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -69,7 +69,8 @@ impl Output {
                 return self.bytes.extend_from_slice(text);
             }
         };
-        let (status, text) = (response.status(), response.body());
+        let status = response.status();
+        let text = response.body();
         let reason = status.canonical_reason().unwrap_or_default();
         for part in ["HTTP/1.1 ", status.as_str(), " ", reason, "\r\n"] {
             self.bytes.extend_from_slice(part.as_bytes());

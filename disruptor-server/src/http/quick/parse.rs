@@ -45,7 +45,8 @@ pub(super) fn take_request(read: &mut BytesMut) -> Result<Option<Request<Bytes>>
     // The request shares the buffer, which `head` borrows. So first note where its parts are.
     let place = |part: &[u8]| Place::of(part, read);
     let path = place(head.path.unwrap_or_default().as_bytes());
-    let (mut places, count) = ([[Place::default(); 2]; MAX_HEADERS], head.headers.len());
+    let count = head.headers.len();
+    let mut places = [[Place::default(); 2]; MAX_HEADERS];
     for (places, header) in places.iter_mut().zip(&*head.headers) {
         *places = [place(header.name.as_bytes()), place(header.value)];
     }

@@ -227,7 +227,8 @@ pub(super) async fn start(app: &App, request: Request<'_>, body: Body) -> Result
             let call = || service.backend.call(&body, id, identity.as_ref(), arrived);
             let responding =
                 send_with_retries(app, &service, arrived, timeout, call).await.map_err(failure)?;
-            let (deadline, _memory) = (arrived + timeout, memory.into_reservation());
+            let deadline = arrived + timeout;
+            let _memory = memory.into_reservation();
             Ok(Routed::Called(Call { service, responding, caller, deadline, _memory }))
         }
         Route::Query(query) => {
