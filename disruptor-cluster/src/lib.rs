@@ -70,7 +70,7 @@ mod wire;
 #[doc(hidden)]
 pub use blocking::{outside_runtime, unblock};
 pub use error::Error;
-pub use listing::{Content, List, Listing, Slot};
+pub use listing::{List, Listing};
 pub use raft::{Cluster, RaftSettings, Recovered, RecoveryPlan, Resolution, Survivor, Turn};
 
 /// Compiles the examples in this documentation page.

@@ -1,103 +1,78 @@
 //! The cluster's list of pipelines, as it was read.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
 /// A pipeline's entry in the list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Listing {
     /// Distinguishes the pipeline from others with the same name.
     pub id: u64,
     /// The definition, which is opaque to this crate.
     pub definition: String,
-    /// When the definition was set, in microseconds since 1970. It increases with each change, even if clocks
-    /// go backwards.
-    #[serde(default)]
-    pub changed_micros: u64,
-    /// Whether a node has seen an event of this pipeline.
-    #[serde(default)]
-    pub has_events: bool,
+    /// Rises with each change of the definition.
+    #[serde(default, rename = "changed_micros")]
+    pub version: u64,
+    /// Whether the pipeline came from a node's directory, and so must not begin empty.
+    #[serde(default, rename = "has_events")]
+    pub is_imported: bool,
 }
 
 impl Listing {
     /// Returns the listing of a new pipeline.
     #[must_use]
-    pub fn new(definition: &str) -> Self {
-        // The id is never 0, which is that of the list itself.
-        let blank =
-            Self { id: fastrand::u64(1..), definition: String::new(), changed_micros: 0, has_events: false };
-        // `changed_to` fills in `definition` and `changed_micros`.
-        blank.changed_to(definition)
-    }
-
-    /// Returns a listing for a replica that has no stored listing. Its time of change is 0, so the definition
-    /// ranks as the oldest. The pipeline is assumed to have events.
-    #[must_use]
-    pub fn of_replica(id: u64, definition: &str) -> Self {
-        Self { id, definition: definition.to_owned(), changed_micros: 0, has_events: true }
-    }
-
-    /// Returns the listing with a newer definition.
-    #[must_use]
-    pub fn changed_to(&self, definition: &str) -> Self {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        // The time must increase with each change, even if the clock has gone back.
-        let changed_micros = (now.as_micros() as u64).max(self.changed_micros.saturating_add(1));
-        Self { definition: definition.to_owned(), changed_micros, ..self.clone() }
-    }
-}
-
-/// The list's entry for a name.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Content {
-    /// The name is unused.
-    #[default]
-    Vacant,
-    /// The name belongs to this pipeline.
-    Declared(Listing),
-    /// The name's last pipeline was deleted.
-    Deleted,
-}
-
-/// A name's entry in the list, with its metadata.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Slot {
-    /// The entry.
-    pub content: Content,
-    pub(crate) revision: u64,
-}
-
-impl Slot {
-    /// Returns the pipeline that is declared under this slot's name, or `None` if the name is unused or its
-    /// pipeline was deleted.
-    #[must_use]
-    pub fn listing(&self) -> Option<&Listing> {
-        match &self.content {
-            Content::Declared(listing) => Some(listing),
-            _ => None,
-        }
+    pub fn new(definition: String) -> Self {
+        // The id 0 is that of the list itself.
+        Self { id: fastrand::u64(1..), definition, version: 0, is_imported: false }
     }
 }
 
 /// The list of a cluster's pipelines.
-#[derive(Clone, Default, derive_more::Debug)]
-// Omits the definitions, which can contain secrets.
-#[debug("List {{ names: {:?}, .. }}", slots.keys())]
-#[non_exhaustive]
+#[derive(Clone, Default)]
 pub struct List {
-    /// The names that are or were declared.
-    pub slots: BTreeMap<String, Slot>,
-    /// The names and ids of the pipelines that were deleted.
-    pub tombstones: BTreeSet<(String, u64)>,
-    /// Whether the list holds even against newer definitions and deletions that this node has stored. That is
-    /// so after a recovery from another node's replica, which drops what only the lost nodes knew. It ends
-    /// with [`Cluster::note_reconciled`](crate::Cluster::note_reconciled).
-    pub is_authoritative: bool,
-    /// How many recoveries the list has had.
-    pub(crate) generation: u64,
+    /// Each name's last listing, with the revision of the edit that has changed it last.
+    slots: BTreeMap<String, (Listing, u64)>,
+    deleted: BTreeSet<(String, u64)>,
+}
+
+impl List {
+    /// Returns the pipeline that has this name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Listing> {
+        let (listing, _) = self.slots.get(name)?;
+        (!self.is_deleted(name, listing.id)).then_some(listing)
+    }
+
+    /// Returns all pipelines, with their names.
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &Listing)> {
+        self.slots.keys().filter_map(|name| Some((name, self.get(name)?)))
+    }
+
+    /// Whether the pipeline with this id was deleted.
+    #[must_use]
+    pub fn is_deleted(&self, name: &str, id: u64) -> bool {
+        self.deleted.contains(&(name.to_owned(), id))
+    }
+
+    /// Returns 0 for a name that was never used.
+    pub(crate) fn revision(&self, name: &str) -> u64 {
+        self.slots.get(name).map_or(0, |(_, revision)| *revision)
+    }
+
+    pub(crate) fn put(&mut self, name: String, listing: Listing, revision: u64) {
+        self.slots.insert(name, (listing, revision));
+    }
+
+    pub(crate) fn delete(&mut self, name: String, id: u64, revision: u64) {
+        // Stored edits name revisions, so this must stay as it is: only the first deletion of a listing that
+        // has the name changes the name's revision.
+        if let Some((listing, last)) = self.slots.get_mut(&name)
+            && listing.id == id
+            && !std::mem::take(&mut listing.definition).is_empty()
+        {
+            *last = revision;
+        }
+        self.deleted.insert((name, id));
+    }
 }

@@ -156,7 +156,7 @@ impl Server {
         config.server.check_exposure(self.address)?;
         if let Some(cluster) = &app.cluster {
             // A reload doesn't change the secrets.
-            config.server.check_cluster_secret(cluster.settings()).map_err(|problem| vec![problem])?;
+            config.server.check_cluster_secret(&cluster.settings).map_err(|problem| vec![problem])?;
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         // Nothing below can fail, so the settings are never applied in part.

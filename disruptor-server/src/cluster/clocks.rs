@@ -1,20 +1,15 @@
 //! Compares this server's clock with those of the others.
-//!
-//! A request is only [`wire::CLOCK`]. The response is the `SystemTime`, encoded with `postcard`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
-use disruptor_cluster::Cluster;
-
-use super::wire;
+use super::Raft;
+use super::requests::Request;
 use crate::util::lock;
 
 /// Clocks that are closer than this agree.
-pub(super) const MAX_GAP: Duration = Duration::from_secs(10);
-
-pub(super) const WRONG_CLOCK: &str = "its clock is far from those of the other servers";
+const MAX_GAP: Duration = Duration::from_secs(10);
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const READING_INTERVAL: Duration = Duration::from_secs(5);
@@ -23,7 +18,7 @@ const READING_INTERVAL: Duration = Duration::from_secs(5);
 const READING_LIFETIME: Duration = Duration::from_secs(600);
 
 pub(super) struct Clocks {
-    raft: Weak<Cluster>,
+    raft: Weak<Raft>,
     /// The last reading of each other server's clock. They age by the monotonic clock, so that a jump of this
     /// server's clock shows at once.
     readings: Mutex<BTreeMap<String, (SystemTime, Instant)>>,
@@ -31,7 +26,7 @@ pub(super) struct Clocks {
 
 /// How this server's clock compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+enum Verdict {
     Right,
     /// A majority agrees on another time. Or none agrees, and this clock is ahead of all others, so that its
     /// retention would do the most harm.
@@ -41,14 +36,31 @@ pub(super) enum Verdict {
 }
 
 impl Clocks {
-    pub(super) fn new(raft: &Arc<Cluster>) -> Self {
+    pub(super) fn new(raft: &Arc<Raft>) -> Self {
         Self { raft: Arc::downgrade(raft), readings: Mutex::default() }
     }
 
-    pub(super) fn verdict(&self) -> Verdict {
+    fn verdict(&self) -> Verdict {
         let readings = lock(&self.readings);
         let others = readings.values().filter_map(|(time, at)| time.checked_add(at.elapsed()));
         judge(SystemTime::now(), &others.collect::<Vec<_>>())
+    }
+
+    /// Returns why this server must not lead.
+    pub(super) fn problem(&self) -> Option<String> {
+        (self.verdict() == Verdict::Wrong)
+            .then(|| "its clock is far from those of the other servers".to_owned())
+    }
+
+    pub(super) fn warning(&self) -> Option<String> {
+        Some(match self.verdict() {
+            Verdict::Right => return None,
+            Verdict::Wrong => format!(
+                "this server's clock is more than {MAX_GAP:?} from those of the others, so it leads nothing; set \
+                 the clock"
+            ),
+            Verdict::Disputed => format!("the servers' clocks are more than {MAX_GAP:?} apart; set them"),
+        })
     }
 
     /// Reads the clocks of the servers that have only just connected.
@@ -71,8 +83,7 @@ impl Clocks {
                 continue;
             }
             let asked_at = Instant::now();
-            if let Ok(Some(response)) = raft.request(&server, vec![wire::CLOCK], REQUEST_TIMEOUT)
-                && let Ok(time) = postcard::from_bytes(&response)
+            if let Ok(time) = Request::Clock.ask(&raft, &server, REQUEST_TIMEOUT)
                 // This process may have been stopped meanwhile.
                 && asked_at.elapsed() < REQUEST_TIMEOUT
             {

@@ -1,11 +1,7 @@
 //! Compares a replica's events with those of another server, by their checksums.
 //!
 //! Each voter asks the voter that follows it in the order of their names. So a server reads each event twice:
-//! once for its own scrub, and once for the voter that asks it. An *epoch* is a number that rises whenever
-//! the leader changes.
-//!
-//! A request is [`wire::CHECKSUM`] and a [`Request`], and a response is that byte and an optional checksum,
-//! both encoded with `postcard`.
+//! once for its own scrub, and once for the voter that asks it.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -14,12 +10,13 @@ use std::time::Duration;
 use disruptor_engine::{Scrubbed, Sequence};
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, wire};
+use super::Cluster;
+use super::requests::Request;
 
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-#[derive(Serialize, Deserialize)]
-struct Request<'a> {
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Events<'a> {
     pipeline: &'a str,
     id: u64,
     /// Only replicas that follow the same leader must agree.
@@ -49,7 +46,8 @@ impl<'a> Comparison<'a> {
 
     /// Returns the epoch of the pipeline's leader, if this server knows a leader that accepts events.
     pub(crate) fn epoch(&self) -> Option<u64> {
-        self.cluster.settled_epoch(self.pipeline)
+        let replicas = &self.cluster.replicas;
+        Some(replicas.status(self.pipeline).filter(|_| replicas.is_available(self.pipeline))?.epoch)
     }
 
     /// Compares `own`, the checksum of a range of this replica's events, with the other voters' checksums of
@@ -57,7 +55,7 @@ impl<'a> Comparison<'a> {
     /// read.
     pub(crate) fn compare(&mut self, own: &Scrubbed, epoch: Option<u64>) -> Verdict {
         // Without a replica or without events, there is nothing that could differ.
-        let Some(id) = self.cluster.id_of(self.pipeline) else { return Verdict::Same };
+        let Some(id) = self.cluster.replicas.id(self.pipeline) else { return Verdict::Same };
         if own.events.is_empty() {
             return Verdict::Same;
         }
@@ -67,13 +65,13 @@ impl<'a> Comparison<'a> {
         if self.epoch() != Some(epoch) {
             return Verdict::Unknown;
         }
-        let request = Request { pipeline: self.pipeline, id, epoch, events: own.events.clone() };
+        let request = Events { pipeline: self.pipeline, id, epoch, events: own.events.clone() };
         self.ask_voters(&request, own.checksum)
     }
 
     /// Asks the other voters for their checksums, and compares them with this replica's. The verdict is
     /// `Unknown` if no voter gives one.
-    fn ask_voters(&mut self, request: &Request<'_>, own_checksum: u32) -> Verdict {
+    fn ask_voters(&mut self, request: &Events<'_>, own_checksum: u32) -> Verdict {
         let mut equal = vec![self.cluster.node().to_owned()];
         let mut different = Vec::new();
         for voter in self.other_voters() {
@@ -100,60 +98,32 @@ impl<'a> Comparison<'a> {
         ))
     }
 
-    /// Returns the other voters in the order in which to ask them: first the names after this server's, and
-    /// then those before it. For example, `b` asks `c` and then `a`. No two voters ask the same one first.
+    /// Returns the other voters, beginning after this server's name. No two voters ask the same one first.
     fn other_voters(&self) -> Vec<String> {
-        let own_name = self.cluster.node();
-        let Some(details) = self.cluster.details(self.pipeline) else { return Vec::new() };
-        let mut voters = details.voters;
-        voters.retain(|voter| voter != own_name);
-        voters.sort();
-        let names_before_own = voters.partition_point(|voter| voter.as_str() < own_name);
-        voters.rotate_left(names_before_own);
+        let mut voters = self.cluster.replicas.other_voters(self.pipeline);
+        voters.sort_by_key(|voter| (voter.as_str() < self.cluster.node(), voter.clone()));
         voters
     }
 
-    /// Returns a server's checksum, if it gives one. A server that is known to be disconnected isn't asked,
-    /// nor is one that has failed to respond earlier in this pass.
-    fn ask(&mut self, node: &str, request: &Request<'_>) -> Option<u32> {
-        if self.silent.contains(node) || self.cluster.is_disconnected_from(node) {
+    /// A server that has failed to respond isn't asked again in this pass.
+    fn ask(&mut self, node: &str, events: &Events<'_>) -> Option<u32> {
+        if self.silent.contains(node) {
             return None;
         }
-        let response = self.cluster.raft.request(node, wire::message(wire::CHECKSUM, request), TIMEOUT);
-        let message = response.ok().flatten();
-        let Some([wire::CHECKSUM, encoded @ ..]) = message.as_deref() else {
-            self.silent.insert(node.to_owned());
-            return None;
-        };
-        // A server that can't compare these events sends `None`.
-        postcard::from_bytes::<Option<u32>>(encoded).ok().flatten()
+        let response = Request::Checksum(events.clone()).ask(&self.cluster.raft, node, TIMEOUT);
+        response.inspect_err(|_| _ = self.silent.insert(node.to_owned())).ok()?
     }
 }
 
-impl Cluster {
-    /// Returns the epoch of the pipeline's leader, if that leader accepts events.
-    fn settled_epoch(&self, pipeline: &str) -> Option<u64> {
-        let status = self.status(pipeline)?;
-        if self.is_available(pipeline) { Some(status.epoch) } else { None }
-    }
-
-    /// Responds to another server's request for a checksum. `request` is what follows the `CHECKSUM` byte.
-    pub(super) fn respond_with_checksum(&self, request: &[u8]) -> Vec<u8> {
-        let checksum = postcard::from_bytes(request).ok().and_then(|request| self.checksum(&request));
-        wire::message(wire::CHECKSUM, &checksum)
-    }
-
-    /// Returns the checksum of the requested events, if this replica has them and follows the same leader.
-    fn checksum(&self, Request { pipeline, id, epoch, events }: &Request<'_>) -> Option<u32> {
-        let is_comparable =
-            || self.id_of(pipeline) == Some(*id) && self.settled_epoch(pipeline) == Some(*epoch);
-        let hosted = self.pipelines.get(pipeline)?;
-        if !is_comparable() {
-            return None;
-        }
-        // An error needs no report here, because the stream records any damage itself.
-        let Ok(Some(checksum)) = hosted.pipeline.stream().checksum(events.clone()) else { return None };
-        // The leader may have changed while the events were read.
-        if is_comparable() { Some(checksum) } else { None }
+impl Events<'_> {
+    /// Returns the checksum, if this replica has the events and follows the same leader.
+    pub(super) fn checksum(&self, cluster: &Cluster) -> Option<u32> {
+        let is_comparable = || {
+            cluster.replicas.id(self.pipeline) == Some(self.id)
+                && Comparison::new(cluster, self.pipeline).epoch() == Some(self.epoch)
+        };
+        let hosted = cluster.pipelines.get(self.pipeline).filter(|_| is_comparable())?;
+        // The stream reports any damage itself. The leader may change while the events are read.
+        hosted.pipeline.stream().checksum(self.events.clone()).ok()?.filter(|_| is_comparable())
     }
 }

@@ -1,47 +1,82 @@
-//! The server's side of a replicated pipeline.
-//!
-//! The replication code calls these methods, through the trait `Host`, as this server's replica opens, takes
-//! the lead and closes.
+//! Serves a replicated stream as a pipeline, whose stages run while this server leads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use disruptor_api::Definition;
+use disruptor_cluster::Listing;
 use disruptor_cluster::replication::{Host, Readiness};
 use disruptor_engine::Stream;
 use disruptor_engine::replica::Mirror;
 
-use super::clocks::{Clocks, Verdict, WRONG_CLOCK};
-use super::one_line;
+use super::clocks::Clocks;
 use super::probe::DiskProbe;
+use super::{Raft, one_line};
 use crate::pipelines::Pipelines;
 use crate::services::{LogState, OutputsState, ServiceHost, outputs_name};
 use crate::util::log;
 
-/// Serves a replicated stream as a pipeline. The pipeline's stages run while this server is the leader.
-pub(super) struct Program {
-    pub(super) pipelines: Arc<Pipelines>,
-    pub(super) definition: Definition,
-    /// Set if the stream is the log of a service that this program runs.
-    pub(super) service: Option<Arc<ServiceHost>>,
+/// What keeps this server from leading any pipeline.
+pub(crate) struct Fitness {
     pub(super) disk: Arc<DiskProbe>,
-    pub(super) clocks: Arc<Clocks>,
-    pub(super) leads: bool,
-    /// Whether the cluster's pipeline list records that the pipeline has events.
-    pub(super) has_events: bool,
-    /// The id of the pipeline in the cluster's list.
-    pub(super) id: u64,
+    pub(super) clocks: Clocks,
+}
+
+impl Fitness {
+    pub(super) fn new(raft: &Arc<Raft>) -> Self {
+        Self { disk: Arc::default(), clocks: Clocks::new(raft) }
+    }
+
+    pub(crate) fn disk_problem(&self) -> Option<String> {
+        self.disk.problem(Instant::now())
+    }
+}
+
+pub(super) struct Program {
+    pipelines: Arc<Pipelines>,
+    fitness: Arc<Fitness>,
+    definition: Definition,
+    id: u64,
+    is_imported: bool,
+    /// Set if the stream is the log of a service that this program runs.
+    service: Option<Arc<ServiceHost>>,
+    leads: bool,
     /// Why the stream isn't being served.
-    pub(super) open_error: Option<String>,
-    /// Dropped when the replication thread exits. After that, nothing writes to the directory.
-    pub(super) _alive: Arc<()>,
+    open_error: Option<String>,
+    /// Dropped when the replication has ended. After that, nothing writes to the directory.
+    _user: Arc<()>,
+}
+
+impl Program {
+    pub(super) fn new(
+        pipelines: &Arc<Pipelines>,
+        fitness: &Arc<Fitness>,
+        definition: Definition,
+        listing: &Listing,
+        user: Arc<()>,
+    ) -> Self {
+        Self {
+            service: definition
+                .service
+                .as_ref()
+                .and_then(|name| pipelines.kinds().services.get(name).cloned()),
+            pipelines: pipelines.clone(),
+            fitness: fitness.clone(),
+            definition,
+            id: listing.id,
+            is_imported: listing.is_imported,
+            leads: false,
+            open_error: None,
+            _user: user,
+        }
+    }
 }
 
 impl Host for Program {
     /// Serves the replica's newly opened stream as a pipeline, without starting its stages. If that fails,
     /// the replication code offers the stream again later.
     fn follow(&mut self, stream: Stream) {
-        // If this replica is elected, `Cluster::confirm_definition` ends the suspension.
+        // If this replica is elected, `confirm_definition` ends the suspension.
         Mirror::new(&stream).suspend_expiry(true);
         let error = self.pipelines.host(&self.definition, self.id, stream).err();
         self.open_error = error.map(|error| one_line(&error));
@@ -59,7 +94,7 @@ impl Host for Program {
     /// An election can come before the first comparison of the clocks, and an event's time or a fired timer
     /// can't be taken back.
     fn elected(&mut self) {
-        self.clocks.read_missing();
+        self.fitness.clocks.read_missing();
     }
 
     /// Starts the pipeline's inputs and stages, and lets its service accept calls.
@@ -93,11 +128,8 @@ impl Host for Program {
 
     /// Returns whether this replica could serve as the leader. A `Barred` one doesn't stand for election.
     fn readiness(&self) -> Readiness {
-        if let Some(problem) = self.disk.problem(Instant::now()) {
+        if let Some(problem) = self.fitness.disk_problem().or_else(|| self.fitness.clocks.problem()) {
             return Readiness::Barred(problem);
-        }
-        if self.clocks.verdict() == Verdict::Wrong {
-            return Readiness::Barred(WRONG_CLOCK.to_owned());
         }
         match (&self.service, &self.definition.service) {
             (Some(service), _) => service.readiness(self.leads),
@@ -120,7 +152,7 @@ impl Host for Program {
     }
 
     fn expects_events(&self) -> bool {
-        self.has_events
+        self.is_imported
     }
 
     fn log(&mut self, line: &str) {

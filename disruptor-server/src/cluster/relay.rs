@@ -1,117 +1,82 @@
-//! Relays the events of `route` and `exec` stages to the server that leads the target pipeline.
+//! Carries the events of stages, and the messages of channels, to the server that leads their receiver.
 //!
-//! The events travel over the cluster's own connections rather than HTTP, because there is no client token to
-//! authorize them. Any peer can change pipelines anyway.
-//!
-//! A request is [`wire::RELAY`], the pipeline's name and the events, and a response is a [`Response`]. All
-//! are encoded with `postcard`.
+//! They travel over the cluster's own connections, because there is no client token to authorize them. A
+//! request that fails may have arrived. That is safe, because the receiver recognises what is sent again.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use disruptor_engine::Sequence;
 
-use super::{Cluster, wire};
+use super::requests::Request;
+use super::{Cluster, one_line};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
-/// The timeout after which a stage resends its events. Resent events are deduplicated by id.
+/// Longer than a receiver waits for its log, so that the sender gets the receiver's reason for a failure.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The sequence of the last event, or an error and whether it is permanent.
-pub(super) type Response = Result<Sequence, (String, bool)>;
+/// A request ends with the event that reaches this size, so that it fits in the timeout on a slow link.
+const REQUEST_BYTES: usize = 1 << 20;
+
+const STOPPING: &str = "the server is stopping";
+
+/// The sequence of the last event, or an error and whether it is lasting.
+type Published = Result<Sequence, (String, bool)>;
 
 impl Cluster {
-    /// Publishes the events that another server has relayed, and returns the sequence of the last one.
-    /// `request` still begins with the byte that names its kind.
-    pub(super) fn publish_relayed(&self, request: &[u8]) -> Response {
-        let Some((name, events)) = decode(request) else {
-            let reason = "the leader can't read the request";
-            return Err(ask_to_retry(reason.to_owned()));
-        };
-        // An inlet is a handle for publishing to a pipeline. Its `publish` waits for the commit.
-        let mut inlet = self.pipelines.kinds().inlet(name).map_err(ask_to_retry)?;
-        let published = inlet.publish(events.iter().map(Delivery::message));
-        published.map_err(|error| (error.to_string(), error.is_lasting()))
+    pub(super) fn publish_relayed(&self, pipeline: &str, events: &[Delivery]) -> Published {
+        let mut inlet = self.pipelines.kinds().inlet(pipeline).map_err(|reason| (reason, false))?;
+        inlet.publish(events.iter().map(Delivery::message)).map_err(|it| (it.to_string(), it.is_lasting()))
     }
 }
 
-/// Returns the error of a [`Response`] that makes the sending stage try again.
-pub(super) fn ask_to_retry(reason: String) -> (String, bool) {
-    let is_lasting = false;
-    (reason, is_lasting)
+/// Sends a channel's messages to a service that another server leads, and returns that service's response.
+pub(super) fn send_messages(
+    cluster: &Weak<Cluster>,
+    service: &str,
+    messages: &[u8],
+) -> Result<Vec<u8>, String> {
+    let cluster = cluster.upgrade().ok_or(STOPPING)?;
+    let leader = cluster.replicas.other_leader(service).ok_or("the receiver has no leader")?;
+    let response =
+        Request::Messages(service, Bytes::copy_from_slice(messages)).ask(&cluster.raft, &leader, TIMEOUT);
+    response.map_err(|reason| format!("the receiver's leader `{leader}` {reason}"))
 }
 
 impl Relay for Weak<Cluster> {
     fn confirm_lead(&self, pipeline: &str) -> Result<Option<Instant>, String> {
-        let cluster = self.upgrade().ok_or("the server is stopping")?;
-        cluster.confirm_lead(pipeline).map_err(|error| error.to_string())
+        self.upgrade().ok_or(STOPPING)?.replicas.confirm_lead(pipeline).map_err(|error| error.to_string())
     }
 
     fn confirm_definition(&self, pipeline: &str) -> Result<(), String> {
-        let cluster = self.upgrade().ok_or("the server is stopping")?;
-        cluster.confirm_definition(pipeline)
+        self.upgrade()
+            .ok_or(STOPPING)?
+            .list
+            .confirm_definition(pipeline)
+            .map_err(|it| one_line(&it.problems()))
     }
 
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
-        let cluster = self.upgrade().ok_or_else(|| temporary_error("the server is stopping".to_owned()))?;
-        // There is no other leader if none is known, or if the status still names this server. The latter can
-        // happen while this server reopens its replica.
-        let Some(leader) = cluster.other_leader(pipeline) else {
-            return Err(temporary_error("no server leads it now".to_owned()));
+        let later = |reason: &str| InletError::Remote { reason: reason.to_owned(), is_lasting: false };
+        let cluster = self.upgrade().ok_or_else(|| later(STOPPING))?;
+        let leader =
+            cluster.replicas.other_leader(pipeline).ok_or_else(|| later("no server leads it now"))?;
+        let (mut last, mut bytes) = (-1, 0);
+        let ends_request = |event: &Delivery| {
+            bytes = bytes % REQUEST_BYTES + event.size();
+            bytes >= REQUEST_BYTES
         };
-        // The result is the last event's sequence, or -1 if there are no events.
-        let mut last = -1;
-        for request in encode_requests(pipeline, events, wire::MAX_BYTES) {
-            last = send(&cluster, &leader, request)?;
+        for events in events.split_inclusive(ends_request) {
+            let response = Request::Publish(pipeline, events.to_vec()).ask(&cluster.raft, &leader, TIMEOUT);
+            let published: Published =
+                response.map_err(|it| later(&format!("its leader `{leader}` {it}")))?;
+            last = published.map_err(|(reason, is_lasting)| InletError::Remote {
+                reason: format!("at its leader `{leader}`: {reason}"),
+                is_lasting,
+            })?;
         }
         Ok(last)
     }
-}
-
-/// Sends one request to the pipeline's leader, and returns the sequence of the request's last event.
-fn send(cluster: &Cluster, leader: &str, request: Vec<u8>) -> Result<Sequence, InletError> {
-    let result = cluster.raft.request(leader, request, TIMEOUT);
-    // `None` means that no server with this name serves requests.
-    let Some(bytes) = result.map_err(|error| temporary_error(error.to_string()))? else {
-        let reason = format!("its leader `{leader}` is down");
-        return Err(temporary_error(reason));
-    };
-    let response: Response = postcard::from_bytes(&bytes).map_err(|error| {
-        temporary_error(format!("the response of its leader `{leader}` is invalid: {error}"))
-    })?;
-    response.map_err(|(reason, is_lasting)| InletError::Remote {
-        reason: format!("at its leader `{leader}`: {reason}"),
-        is_lasting,
-    })
-}
-
-fn temporary_error(reason: String) -> InletError {
-    InletError::Remote { reason, is_lasting: false }
-}
-
-/// Encodes events as requests of at most `max_bytes`, each of which begins with `RELAY` and the pipeline's
-/// name. An event that is too large for that limit gets a request of its own, which exceeds the limit.
-fn encode_requests(pipeline: &str, events: &[Delivery], max_bytes: usize) -> Vec<Vec<u8>> {
-    let mut requests: Vec<Vec<u8>> = Vec::new();
-    for event in events {
-        let event = wire::encode(event);
-        match requests.last_mut() {
-            Some(last) if last.len() + event.len() <= max_bytes => last.extend(event),
-            _ => requests.push([wire::message(wire::RELAY, &pipeline), event].concat()),
-        }
-    }
-    requests
-}
-
-/// Returns the pipeline's name and the events of a request, or `None` if it isn't a valid `RELAY` request.
-fn decode(request: &[u8]) -> Option<(&str, Vec<Delivery>)> {
-    let (pipeline, mut rest) = postcard::take_from_bytes(request.strip_prefix(&[wire::RELAY])?).ok()?;
-    let mut events = Vec::new();
-    while !rest.is_empty() {
-        let (event, after) = postcard::take_from_bytes(rest).ok()?;
-        events.push(event);
-        rest = after;
-    }
-    Some((pipeline, events))
 }

@@ -1,173 +1,258 @@
-//! Starts, stops and removes this server's replicas, and keeps their records on disk.
+//! Starts, stops and removes this server's replicas. `list/` decides when, and holds the change lock meanwhile.
 //!
-//! `list/` decides what happens to a replica, and this file does it. Two rules protect the events:
-//!
-//! - A directory has at most one replication thread. Before a replica is started, removed or moved aside,
-//!   [`Cluster::halt`] waits until its last thread has exited.
-//! - Only [`Cluster::delete_by_id`] removes a replica, and only after the list has stored the tombstone. A
-//!   replica that is merely in the way is moved aside.
-//!
-//! *The list* is the cluster's shared list of pipelines. A *tombstone* in it says that the pipeline with a
-//! certain id was deleted. A replica's *record* is this server's copy of the pipeline's entry in the list,
-//! with a few local flags. In each *round*, this server makes its replicas match the list. The *change lock*
-//! lets only one thread at a time create, change or delete pipelines.
+//! A directory has at most one replication: before a replica is started, removed or moved aside, its last one
+//! has ended.
 
-use std::sync::{Arc, Weak};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use disruptor_api::Problem;
-use disruptor_cluster::Listing;
-use disruptor_cluster::replication::{self, Replication};
+use disruptor_cluster::replication::{self, Consistency, Details, Replication, Role, Status};
+use disruptor_cluster::{Error, Listing};
 use disruptor_engine::replica::fence_off;
 
-use super::disk::{Record, is_local};
-use super::host::Program;
-use super::listing::definition_of;
-use super::{Cluster, POLL_INTERVAL, Replica};
-use crate::pipelines::{Instance, Refusal, Result};
+use super::host::{Fitness, Program};
+use super::record::{Record, definition_of, is_local};
+use super::{INTERVAL, POLL_INTERVAL, Raft, one_line};
+use crate::pipeline::Pipeline;
+use crate::pipelines::{Hosted, Pipelines, Refusal, Result};
 use crate::util::{lock, log};
 
-/// The timeout for a pipeline's handover when its definition changes. It also limits the wait for the
-/// replication thread to exit.
+/// The timeout of a handover when a definition changes, and of a replication's end after that.
 pub(super) const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Cluster {
-    /// Whether this server has a pipeline with this name that is local, that is, not replicated.
+/// How long to wait for a new or changed pipeline to get a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Stops a replication within a limit, and returns whether it has.
+type Stop = fn(Replication, Duration) -> bool;
+
+pub(crate) struct Replicas {
+    raft: Arc<Raft>,
+    pipelines: Arc<Pipelines>,
+    pub(crate) fitness: Arc<Fitness>,
+    /// Every publish request takes this lock, so never block while holding it.
+    table: Mutex<BTreeMap<String, Replica>>,
+    /// Once it is set, no replication starts.
+    ending: Mutex<Option<Ending>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Ending {
+    Stopping,
+    Leaving,
+    Left,
+}
+
+struct Replica {
+    record: Record,
+    is_saved: bool,
+    /// `None` while it restarts, or if it can't start.
+    replication: Option<Replication>,
+    /// The last replication holds the `Arc` until nothing uses the directory any more.
+    user: Weak<()>,
+}
+
+impl Replicas {
+    pub(super) fn new(raft: &Arc<Raft>, pipelines: &Arc<Pipelines>) -> Self {
+        Self {
+            fitness: Arc::new(Fitness::new(raft)),
+            raft: Arc::clone(raft),
+            pipelines: Arc::clone(pipelines),
+            table: Mutex::default(),
+            ending: Mutex::default(),
+        }
+    }
+
+    /// Whether this server has a replica of the pipeline, even one that doesn't run now.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        lock(&self.table).contains_key(name)
+    }
+
+    /// Whether this server has a pipeline with this name that isn't replicated.
     pub(super) fn has_local(&self, name: &str) -> bool {
-        let directory = self.pipelines.directory().join(name);
-        !self.has_replica(name)
-            && (is_local(&directory) || crate::pipeline::witness::find_loss(&directory).is_some())
+        !self.has(name) && is_local(&self.pipelines.directory().join(name))
     }
 
-    /// Returns a copy of the record of this server's replica, or `None` if there is no replica. As a side
-    /// effect, this sets `has_events` in the record once the stream has a committed event.
-    pub(super) fn replica_record(&self, name: &str) -> Option<Record> {
-        let hosted = self.pipelines.get(name);
-        let mut replicas = lock(&self.replicas);
-        let replica = replicas.get_mut(name)?;
-        // Reconciliation copies `has_events` from this record to the cluster's list of pipelines. An empty
-        // replica on another server then knows that it must wait for the events, and not start from nothing.
-        if hosted.is_some_and(|hosted| hosted.pipeline.stream().committed() > 0) {
-            replica.record.listing.has_events = true;
+    pub(crate) fn names(&self) -> Vec<String> {
+        lock(&self.table).keys().cloned().collect()
+    }
+
+    pub(super) fn id(&self, name: &str) -> Option<u64> {
+        Some(lock(&self.table).get(name)?.record.listing.id)
+    }
+
+    pub(super) fn listing(&self, name: &str) -> Option<Listing> {
+        Some(lock(&self.table).get(name)?.record.listing.clone())
+    }
+
+    /// Returns `None` unless the replica runs. `call` must not block.
+    pub(super) fn with<T>(&self, name: &str, call: impl FnOnce(&Replication) -> T) -> Option<T> {
+        lock(&self.table).get(name)?.replication.as_ref().map(call)
+    }
+
+    pub(crate) fn statuses(&self) -> BTreeMap<String, Status> {
+        self.names().into_iter().filter_map(|name| self.status(&name).map(|status| (name, status))).collect()
+    }
+
+    pub(crate) fn status(&self, name: &str) -> Option<Status> {
+        self.with(name, Replication::status)
+    }
+
+    pub(crate) fn details(&self, name: &str) -> Option<Details> {
+        self.with(name, Replication::details)
+    }
+
+    pub(crate) fn leads(&self, name: &str) -> bool {
+        self.with(name, Replication::role) == Some(Role::Leader)
+    }
+
+    /// Whether this server knows a leader of the pipeline that accepts events.
+    pub(crate) fn is_available(&self, name: &str) -> bool {
+        self.with(name, Replication::is_available) == Some(true)
+    }
+
+    /// The status may still name this server while it reopens its replica.
+    pub(super) fn other_leader(&self, name: &str) -> Option<String> {
+        self.status(name)?.leader.filter(|leader| leader != self.raft.name())
+    }
+
+    pub(super) fn other_voters(&self, name: &str) -> Vec<String> {
+        let voters = self.details(name).into_iter().flat_map(|it| it.voters);
+        voters.filter(|voter| voter != self.raft.name()).collect()
+    }
+
+    /// Returns until when this server may act as the leader, or `None` if it has no replica. This may wait for
+    /// the other servers.
+    pub(crate) fn confirm_lead(&self, name: &str) -> Result<Option<Instant>, Error> {
+        self.id(name).map(|id| self.raft.confirm_lead(name, id)).transpose()
+    }
+
+    /// Returns the pause of a thread that visits every replica, and has nothing to do.
+    pub(super) fn idle_pause(&self) -> Duration {
+        (Duration::from_millis(5) * lock(&self.table).len() as u32).clamp(INTERVAL, 20 * INTERVAL)
+    }
+
+    pub(super) fn is_promoted(&self, name: &str) -> bool {
+        lock(&self.table).get(name).is_some_and(|it| it.record.is_promoted)
+    }
+
+    pub(super) fn set_promoted(&self, name: &str, is_promoted: bool) {
+        if let Some(replica) = lock(&self.table).get_mut(name) {
+            replica.is_saved &= replica.record.is_promoted == is_promoted;
+            replica.record.is_promoted = is_promoted;
         }
-        Some(replica.record.clone())
     }
 
-    /// Writes the records that have changed.
-    pub(super) fn save_changed_records(&self) {
+    /// Has the files beside the stream checked and repaired, in the background.
+    pub(crate) fn scrub(&self, name: &str) {
+        self.with(name, Replication::scrub);
+        if Record::read(&self.pipelines.directory().join(name)).is_none()
+            && let Some(replica) = lock(&self.table).get_mut(name)
+        {
+            replica.is_saved = false;
+        }
+    }
+
+    /// Writes the records that have changed. The caller must not hold the change lock.
+    pub(super) fn save_all(&self) {
         let _one_at_a_time = self.pipelines.lock_changes();
-        for name in self.replica_names() {
-            self.save_record(&name);
+        self.names().iter().for_each(|name| self.save(name));
+    }
+
+    /// The next round repeats a failed write. If the disk is full, the pipeline's stream reports that.
+    fn save(&self, name: &str) {
+        let unsaved = lock(&self.table).get(name).filter(|it| !it.is_saved).map(|it| it.record.clone());
+        if let Some(record) = unsaved
+            && record.write(&self.pipelines.directory().join(name)).is_ok()
+            && let Some(replica) = lock(&self.table).get_mut(name)
+        {
+            replica.is_saved = replica.record == record;
         }
     }
 
-    /// Whether the disk has the current tombstones, and each replica's current record.
-    pub(super) fn is_all_saved(&self) -> bool {
-        let has_saved_records = lock(&self.replicas).values().all(|it| it.saved.as_ref() == Some(&it.record));
-        has_saved_records && lock(&self.tombstones).is_saved
+    /// Adds a replica, without starting it.
+    pub(super) fn add(&self, name: &str, record: Record) {
+        let replica = Replica { record, is_saved: false, replication: None, user: Weak::new() };
+        assert!(lock(&self.table).insert(name.to_owned(), replica).is_none(), "a name has one replica");
     }
 
-    /// Writes a replica's record to disk, unless it is unchanged since the last successful write.
-    fn save_record(&self, name: &str) {
-        let Some(record) = self.replica_record(name) else { return };
-        let is_saved = lock(&self.replicas).get(name).is_some_and(|it| it.saved.as_ref() == Some(&record));
-        if is_saved {
-            return;
+    /// Forgets a replica that doesn't run, and leaves its files.
+    pub(super) fn forget(&self, name: &str) {
+        let replica = lock(&self.table).remove(name);
+        assert!(replica.is_none_or(|it| it.user.strong_count() == 0), "a replica is forgotten after its end");
+    }
+
+    /// Runs a replica with this listing. A new definition reopens it, because its options may have changed.
+    pub(super) fn run(&self, name: &str, listing: &Listing) -> Result {
+        self.pipelines.assert_changes_locked();
+        let mut resumes_lead = false;
+        match self.listing(name) {
+            None => self.add(name, Record::new(listing.clone())),
+            Some(old) if old == *listing => {}
+            Some(old) => {
+                assert_eq!(old.id, listing.id, "a replica never continues as another pipeline");
+                if (old.version, &old.definition) != (listing.version, &listing.definition) {
+                    resumes_lead = self.leads(name);
+                    self.stop_for_change(name, listing)?;
+                }
+                if let Some(replica) = lock(&self.table).get_mut(name) {
+                    replica.record.listing = listing.clone();
+                    replica.is_saved = false;
+                }
+            }
         }
-        // Ignore a failed write. The next round retries it, and if the disk is full, the pipeline's stream
-        // reports that.
-        let is_written = record.write(&self.pipelines.directory().join(name)).is_ok();
-        if is_written && let Some(replica) = lock(&self.replicas).get_mut(name) {
-            replica.saved = Some(record);
+        self.save(name);
+        if self.status(name).is_some() {
+            return Ok(());
         }
-    }
-
-    /// Stores `record` for this server's replica, and starts the replication unless it is running.
-    ///
-    /// The caller holds the change lock. If a replica with this name had another id, the caller has moved it
-    /// aside.
-    pub(super) fn run_replica(&self, name: &str, record: Record) -> Result {
-        let is_redefined =
-            self.replica_record(name).is_some_and(|old| old.listing.definition != record.listing.definition);
-        // A new definition restarts the replication, and a leader then asks to lead again. Read the role now,
-        // because a stopped replication has none.
-        let was_leader = is_redefined && self.leads(name);
-        if is_redefined {
-            // The stream's options may have changed, so it is opened again.
-            self.stop_for_change(name, &record.listing, was_leader)?;
-        }
-        let listing = record.listing.clone();
-        let is_running = self.put_record(name, record);
-        self.save_record(name);
-        if is_running { Ok(()) } else { self.start_replica(name, &listing, was_leader) }
-    }
-
-    /// Stops a replica whose definition changes to that of `listing`. A leader makes the other servers wait
-    /// for its return, unless it can't run the new definition.
-    fn stop_for_change(&self, name: &str, listing: &Listing, is_leader: bool) -> Result {
-        if is_leader && let Some(reason) = self.objection_to(listing) {
-            log(format_args!(
-                "pipeline `{name}`: this server hands over, because it can't run the new definition: {reason}"
-            ));
-            return self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop);
-        }
-        self.end_replication(name, HANDOVER_TIMEOUT, Replication::stop_for_restart)
-    }
-
-    /// Sets a replica's record in memory, and adds the replica if it is new. Returns whether the replica's
-    /// replication is running.
-    fn put_record(&self, name: &str, record: Record) -> bool {
-        let mut replicas = lock(&self.replicas);
-        let replica = replicas.entry(name.to_owned()).or_insert_with(|| Replica::new(record.clone()));
-        // Keep the current `is_promoted`, which says that an operator has chosen this server to lead. A
-        // promotion doesn't take the change lock, so the flag may have changed since `record` was read.
-        replica.record = Record { is_promoted: replica.record.is_promoted, ..record };
-        replica.replication.is_some()
-    }
-
-    /// Starts the replication of a replica that has none, and stores the handle in the replica. `was_leader`
-    /// is true if this server led until the replication was stopped for a new definition.
-    fn start_replica(&self, name: &str, listing: &Listing, was_leader: bool) -> Result {
-        // An earlier replication thread may still use the directory.
         self.halt(name)?;
         self.ensure_running()?;
-        // The new thread owns `alive`, so the weak reference tells when that thread has exited.
-        let alive = Arc::new(());
-        let thread = Arc::downgrade(&alive);
-        let replication = match self.start_replication(name, listing, alive) {
+        let user = Arc::new(());
+        let weak_user = Arc::downgrade(&user);
+        let replication = match self.start(name, listing, user) {
             Ok(replication) => replication,
             Err(problems) => {
-                // Record the failure, but don't return an error. Other servers may be able to run the
-                // pipeline, and this server retries in the next round.
+                // Other servers may be able to run the pipeline, and this one tries again in the next round.
                 self.pipelines.record_failure(name, problems);
                 return Ok(());
             }
         };
-        if was_leader {
-            // Ask for the leadership back, because another server may have taken over. Servers wait for a
-            // restarting leader only for a few seconds.
+        if resumes_lead {
+            // The others wait for a returning leader only for a few seconds.
             replication.ask_to_lead(HANDOVER_TIMEOUT);
         }
-        let mut replicas = lock(&self.replicas);
-        // Check for a shutdown while holding the lock. If a shutdown has begun, `?` drops `replication`. A
-        // later shutdown finds it in `replicas`, and stops it.
+        let mut table = lock(&self.table);
+        // Under this lock, a stop has either begun, or will find the replication.
         self.ensure_running()?;
-        if let Some(replica) = replicas.get_mut(name) {
-            replica.replication = Some(replication);
-            replica.thread = thread;
-        }
+        let replica = table.get_mut(name).expect("the change lock keeps it");
+        (replica.replication, replica.user) = (Some(replication), weak_user);
         Ok(())
     }
 
-    /// Starts the thread that replicates a pipeline. That thread drops `alive` when it exits.
-    fn start_replication(
-        &self,
-        name: &str,
-        listing: &Listing,
-        alive: Arc<()>,
-    ) -> Result<Replication, Vec<Problem>> {
-        let definition = definition_of(listing)?;
+    /// A leader makes the other servers wait for its return, unless it can't run the new definition.
+    fn stop_for_change(&self, name: &str, listing: &Listing) -> Result {
+        if self.leads(name)
+            && let Some(reason) = self.objection(&listing.definition)
+        {
+            log(format_args!(
+                "pipeline `{name}`: this server hands over, because it can't run the new definition: {reason}"
+            ));
+            return self.stop(name, HANDOVER_TIMEOUT, Replication::stop);
+        }
+        self.stop(name, HANDOVER_TIMEOUT, Replication::stop_for_restart)
+    }
+
+    /// Returns why this server can't run a definition.
+    pub(super) fn objection(&self, text: &str) -> Option<String> {
+        let checked = definition_of(text).and_then(|it| Pipeline::validate(&it, &self.pipelines.kinds()));
+        checked.err().map(|problems| one_line(&problems))
+    }
+
+    fn start(&self, name: &str, listing: &Listing, user: Arc<()>) -> Result<Replication, Vec<Problem>> {
+        let definition = definition_of(&listing.definition)?;
         if definition.name != name {
             let text =
                 format!("the pipeline list has the definition of `{}` under this name", definition.name);
@@ -175,150 +260,119 @@ impl Cluster {
         }
         let options = self.pipelines.prepare(&definition)?;
         let directory = self.pipelines.stream_directory(name);
-        let pipelines = Arc::clone(&self.pipelines);
-        let service = match &definition.service {
-            Some(service_name) => pipelines.kinds().services.get(service_name).cloned(),
-            None => None,
-        };
-        // The replication thread calls `program` to serve the stream as a pipeline, and to run its stages
-        // while this server leads.
-        let program = Program {
-            service,
-            disk: Arc::clone(&self.disk),
-            clocks: Arc::clone(&self.clocks),
-            leads: false,
-            pipelines,
-            definition,
-            id: listing.id,
-            has_events: listing.has_events,
-            open_error: None,
-            _alive: alive,
-        };
-        Replication::start(
-            &self.raft,
-            (name, listing.id),
-            &directory,
-            options,
-            replication::Consistency::Quorum,
-            program,
-        )
-        .map_err(|error| vec![Problem::new(error.to_string())])
+        let program = Program::new(&self.pipelines, &self.fitness, definition, listing, user);
+        Replication::start(&self.raft, (name, listing.id), &directory, options, Consistency::Quorum, program)
+            .map_err(|error| vec![Problem::new(error.to_string())])
     }
 
-    /// Stops replicating a pipeline, with no time for a handover, and waits until nothing uses its directory.
-    pub(super) fn halt(&self, name: &str) -> Result {
-        self.end_replication(name, Duration::ZERO, Replication::stop)
+    fn halt(&self, name: &str) -> Result {
+        self.stop(name, Duration::ZERO, Replication::stop)
     }
 
-    /// Stops a pipeline's replication by calling `stop`, which has `handover_limit` to hand over the
-    /// leadership. Then waits until the replication's thread has exited, and fails if that takes too long.
-    fn end_replication(
-        &self,
-        name: &str,
-        handover_limit: Duration,
-        stop: fn(Replication, Duration) -> bool,
-    ) -> Result {
-        let mut replicas = lock(&self.replicas);
-        let Some(replica) = replicas.get_mut(name) else { return Ok(()) };
-        let running = Running::take_from(replica);
-        drop(replicas);
-        running.end(name, handover_limit, stop)
-    }
-
-    /// Stops the replica of the deleted pipeline with this id, and waits until nothing uses its directory.
-    /// This needs no change lock, because it leaves any other pipeline with the same name alone.
-    pub(super) fn stop_deleted(&self, name: &str, id: u64) -> Result {
-        let hosted = self.pipelines.get(name);
-        if let Some(hosted) = hosted.filter(|hosted| hosted.instance == Some(Instance::Replicated(id))) {
-            // Mark the deletion before the stream closes, so that its readers can tell why it has closed.
-            hosted.deletion.begin();
+    /// Gives the replication `limit` for a handover, and then waits until nothing uses the directory.
+    fn stop(&self, name: &str, limit: Duration, stop: Stop) -> Result {
+        let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
+        let taken = lock(&self.table).get_mut(name).map(|it| (it.replication.take(), it.user.clone()));
+        let Some((replication, user)) = taken else { return Ok(()) };
+        if let Some(replication) = replication {
+            stop(replication, limit);
         }
-        let mut replicas = lock(&self.replicas);
-        let Some(replica) = replicas.get_mut(name).filter(|it| it.record.listing.id == id) else {
-            return Ok(());
-        };
-        let running = Running::take_from(replica);
-        drop(replicas);
-        running.end(name, Duration::ZERO, Replication::stop)
-    }
-
-    /// Deletes the pipeline with this id. This is the only function that removes a replica. The caller holds
-    /// the change lock.
-    pub(super) fn delete_by_id(&self, name: &str, id: u64) -> Result {
-        self.pipelines.assert_changes_locked();
-        self.raft.put_tombstone(name, id)?;
-        lock(&self.tombstones).add([(name.to_owned(), id)]);
-        // This server may have no replica with this name, or one of another pipeline, which must stay.
-        if self.replica_record(name).is_some_and(|own| own.listing.id == id) {
-            self.stop_deleted(name, id)?;
-            self.pipelines.remove_closed(name)?;
-            self.unregister_replica(name);
-            log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
-        }
-        Ok(())
-    }
-
-    /// Frees the name for another pipeline, and keeps the files. The caller holds the change lock.
-    pub(super) fn move_aside(&self, name: &str) -> Result {
-        self.pipelines.assert_changes_locked();
-        self.halt(name)?;
-        let directory = self.pipelines.directory().join(name);
-        if directory.exists() {
-            // Block further writes by the stream's consumers, which could recreate the directory.
-            fence_off(&self.pipelines.stream_directory(name));
-            let moved = replication::move_aside(&directory).map_err(|error| {
-                Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
-            })?;
-            log(format_args!(
-                "pipeline `{name}`: moved this server's replica to {}, because the cluster either lists a \
-                 different pipeline under this name, or records a deletion without saying of which pipeline",
-                moved.display()
-            ));
-        }
-        // Drop any recorded failure to open the pipeline.
-        self.pipelines.forget(name);
-        self.unregister_replica(name);
-        Ok(())
-    }
-
-    /// Removes a replica from this server's table and from gossip. Its files aren't touched.
-    pub(super) fn unregister_replica(&self, name: &str) {
-        let mut replicas = lock(&self.replicas);
-        replicas.remove(name);
-        // Keep holding the lock. Replicas are gossiped under it, so this one can't be announced again.
-        self.membership.unregister(name);
-    }
-}
-
-/// What runs a replica. Stopping it blocks, so it is taken out of the table of replicas first.
-struct Running {
-    replication: Option<Replication>,
-    /// The replication's thread holds the `Arc`, and drops it when it exits.
-    thread: Weak<()>,
-}
-
-impl Running {
-    fn take_from(replica: &mut Replica) -> Self {
-        Self { replication: replica.replication.take(), thread: replica.thread.clone() }
-    }
-
-    /// Calls `stop`, which has `handover_limit` to hand over the leadership. Then waits until the
-    /// replication's thread has exited, and fails if that takes too long.
-    fn end(self, name: &str, handover_limit: Duration, stop: fn(Replication, Duration) -> bool) -> Result {
-        let exit_limit = HANDOVER_TIMEOUT;
-        let deadline = Instant::now() + handover_limit + exit_limit;
-        if let Some(replication) = self.replication {
-            // The replication only has to stop. It doesn't matter here whether the handover succeeded.
-            stop(replication, handover_limit);
-        }
-        // The count drops to 0 when the thread exits. Wait even if `self.replication` was `None`, because the
-        // thread of an earlier replication may still run.
-        while self.thread.strong_count() > 0 {
+        while user.strong_count() > 0 {
             if Instant::now() >= deadline {
                 return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
             }
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())
+    }
+
+    /// Removes the replica of a pipeline that the list has deleted. Nothing else removes a replica.
+    pub(super) fn remove(&self, name: &str) -> Result {
+        self.pipelines.assert_changes_locked();
+        if let Some(hosted) = self.pipelines.get(name) {
+            // This tells the readers why the stream closes.
+            hosted.deletion.begin();
+        }
+        self.halt(name)?;
+        self.pipelines.remove_closed(name)?;
+        self.forget(name);
+        log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
+        Ok(())
+    }
+
+    /// Frees the name for another pipeline, and keeps the files.
+    pub(super) fn move_aside(&self, name: &str) -> Result {
+        self.pipelines.assert_changes_locked();
+        self.halt(name)?;
+        let directory = self.pipelines.directory().join(name);
+        if directory.exists() {
+            // The stream's consumers could recreate the directory.
+            fence_off(&self.pipelines.stream_directory(name));
+            let moved = replication::move_aside(&directory).map_err(|error| {
+                Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
+            })?;
+            log(format_args!(
+                "pipeline `{name}`: moved this server's replica to {}, because the cluster lists a different \
+                 pipeline under this name",
+                moved.display()
+            ));
+        }
+        self.pipelines.forget(name);
+        self.forget(name);
+        Ok(())
+    }
+
+    /// Waits until a pipeline is open on this server, and `is_ready` holds. An error says why it doesn't.
+    pub(super) fn wait_until_open(
+        &self,
+        name: &str,
+        is_ready: impl Fn(&Status) -> bool,
+    ) -> Result<Arc<Hosted>, String> {
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        loop {
+            let status = self.status(name).unwrap_or_default();
+            if let Some(hosted) = self.pipelines.get(name).filter(|_| is_ready(&status)) {
+                return Ok(hosted);
+            }
+            if Instant::now() >= deadline {
+                let problem = status.problem.or_else(|| Some(one_line(&self.pipelines.failure(name)?)));
+                return Err(problem.unwrap_or_else(|| "no server leads it yet".to_owned()));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    /// Fails once this server has begun to stop or to leave the cluster.
+    pub(crate) fn ensure_running(&self) -> Result {
+        let help = "ask another one, or restart this one to join again";
+        Err(Refusal::Later(match *lock(&self.ending) {
+            None => return Ok(()),
+            Some(Ending::Stopping) => Problem::new("the server is stopping")
+                .help("ask another one, or try again after this one has restarted"),
+            Some(Ending::Leaving) => Problem::new("this server is leaving the cluster").help(help),
+            Some(Ending::Left) => Problem::new("this server has left the cluster").help(help),
+        }))
+    }
+
+    /// Whether this server has left the cluster, or has begun to and can't turn back.
+    pub(crate) fn is_leaving(&self) -> bool {
+        *lock(&self.ending) >= Some(Ending::Leaving)
+    }
+
+    pub(super) fn set_ending(&self, ending: Ending) {
+        let mut current = lock(&self.ending);
+        *current = (*current).max(Some(ending));
+    }
+
+    /// Ends all replications at once, and returns the names of those that haven't ended within `limit`.
+    pub(super) fn stop_all(&self, limit: Duration, stop: Stop) -> Vec<String> {
+        assert!(self.ensure_running().is_err(), "none starts again");
+        let mut threads = Vec::new();
+        for (name, replica) in lock(&self.table).iter_mut() {
+            if let Some(replication) = replica.replication.take() {
+                threads.push((name.clone(), thread::spawn(move || stop(replication, limit))));
+            }
+        }
+        threads.into_iter().filter_map(|(name, it)| (!it.join().unwrap_or(false)).then_some(name)).collect()
     }
 }

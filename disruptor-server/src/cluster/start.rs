@@ -1,148 +1,124 @@
 //! Joins the cluster, opens this server's replicas, and starts the threads that look after them.
-//!
-//! To *declare* a pipeline is to add it to
-//! the cluster's list of pipelines. A replica's *record* is this server's copy of the pipeline's entry in
-//! that list, and a *tombstone* says that a pipeline was deleted. The *change lock* lets only one thread at a
-//! time create, change or delete pipelines.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::net::TcpListener;
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 use std::{io, thread};
 
 use disruptor_api::Problem;
 use disruptor_cluster::membership::Membership;
+use disruptor_engine::files;
 
-use super::balance::Balancer;
-use super::disk::{Record, Tombstones};
-use super::service::{self, Keeper};
-use super::{Cluster, INTERVAL, Replica, dispatch, one_line, raft};
+use super::record::Record;
+use super::service::Keeper;
+use super::{Cluster, INTERVAL, Leaders, ListClient, Outputs, Raft, Replicas, Warnings, one_line, relay};
+use crate::pipeline::BoxError;
 use crate::pipelines::{Pipelines, is_replica};
 use crate::settings::ClusterSettings;
-use crate::util::lock;
+use crate::util::log;
 use crate::{Error, Result};
 
+/// How long a starting server waits for its own name. Name servers remember a missing or an old address for
+/// up to half of that.
+const OWN_NAME_TIMEOUT: Duration = Duration::from_secs(60);
+
 impl Cluster {
-    /// Joins the cluster, and starts replicating the pipelines for which this server has a replica. `url` is
-    /// where clients reach this server.
+    /// `url` is where clients reach this server.
     pub(crate) fn start(
         mut settings: ClusterSettings,
         url: &str,
         pipelines: Arc<Pipelines>,
     ) -> Result<Arc<Self>> {
         let data = pipelines.directory();
-        let records = Record::read_all(data).map_err(|error| unreadable(data, error))?;
-        let tombstones = Tombstones::read(data).map_err(|error| unreadable(data, error))?;
-        let raft = raft::start(&mut settings, url, data).map_err(failed)?;
-        let clocks = Arc::new(super::clocks::Clocks::new(&raft));
+        let records = Record::read_all(data).map_err(|error| Error::Data { path: data.to_owned(), error })?;
+        let raft = start_raft(&mut settings, url, data).map_err(failed)?;
+        let replicas = Arc::new(Replicas::new(&raft, &pipelines));
         let cluster = Arc::new(Self {
-            url: url.to_owned(),
-            raft,
             membership: settings.for_gossip(url).and_then(Membership::start).map_err(failed)?,
+            list: Arc::new(ListClient::new(&raft, &pipelines, &replicas)),
+            leaders: Leaders::new(&raft, &pipelines, &replicas, settings.balance.unwrap_or(true)),
+            outputs: Outputs::new(&raft, &pipelines, &replicas),
+            warnings: Warnings::default(),
+            url: url.to_owned(),
+            own_alerts: OnceLock::new(),
+            leave_outcome: Mutex::default(),
+            raft,
+            replicas,
             pipelines,
             settings,
-            disk: Arc::default(),
-            clocks,
-            own_alerts: OnceLock::new(),
-            replicas: Mutex::default(),
-            tombstones: Mutex::new(tombstones),
-            origins: Mutex::default(),
-            leave_outcome: Mutex::default(),
-            state: Mutex::default(),
         });
-        cluster.connect_pipelines();
+        // The cluster owns all of these, so they must not keep it alive.
+        let [for_stages, for_channels, for_requests] = [(); 3].map(|()| Arc::downgrade(&cluster));
+        let Self { pipelines, replicas, .. } = &*cluster;
+        pipelines.set_cluster(Arc::<ListClient>::downgrade(&cluster.list));
+        pipelines.kinds().relay_through(Box::new(for_stages));
+        let send =
+            move |service: &str, messages: &[u8]| relay::send_messages(&for_channels, service, messages);
+        pipelines.kinds().services.connect_channels(Some(Arc::new(send))).expect("the services are checked");
 
-        // Once `serve` is called, other servers can tell this one that a pipeline has changed. The lock makes
-        // those requests wait until `open_replicas` has finished. Otherwise a request could start a replica
-        // on this server's disk a second time, or start another pipeline in that replica's directory.
-        let one_at_a_time = cluster.pipelines.lock_changes();
-        dispatch::serve(&cluster);
-        cluster.open_replicas(records)?;
+        // Another server's request must not start a replica before those on the disk are known.
+        let one_at_a_time = pipelines.lock_changes();
+        for name in
+            pipelines.failures().into_keys().filter(|name| is_replica(&pipelines.directory().join(name)))
+        {
+            // So far, its failure says that the server has no cluster.
+            let problem = if records.contains_key(&name) {
+                Problem::new("its replica isn't open yet").help("try again")
+            } else {
+                Problem::new("the pipeline's cluster id is missing from its directory")
+                    .help("create the pipeline again, with the same definition")
+            };
+            pipelines.record_failure(&name, vec![problem]);
+        }
+        records.iter().for_each(|(name, record)| replicas.add(name, record.clone()));
+        cluster.raft.serve(move |request| {
+            for_requests.upgrade().and_then(|it| it.respond(request)).unwrap_or_default()
+        });
+        for (name, record) in &records {
+            replicas.run(name, &record.listing).map_err(|refusal| failed(one_line(&refusal.problems())))?;
+        }
         drop(one_at_a_time);
-
         cluster.start_threads()?;
         Ok(cluster)
     }
 
-    /// Lets pipelines, services and stages reach the other servers.
-    fn connect_pipelines(self: &Arc<Self>) {
-        // For creating and changing replicated pipelines.
-        self.pipelines.set_cluster(Arc::<Self>::downgrade(self));
-        // For messages to services that other servers lead.
-        let connected = self.pipelines.kinds().services.connect_channels(Some(service::relay(self)));
-        connected.expect("the server has checked its services");
-        // For stages that publish to pipelines that other servers lead.
-        self.pipelines.kinds().relay_through(Box::new(Arc::downgrade(self)));
-    }
-
-    /// Starts the replicas on this server's disk, without waiting for the cluster's list of pipelines. Each
-    /// of the `records` is this server's stored copy of one pipeline's entry in that list. The caller holds
-    /// the lock from `lock_changes`.
-    fn open_replicas(&self, records: BTreeMap<String, Record>) -> Result {
-        self.explain_unopened_replicas(&records);
-        for (name, record) in records {
-            if lock(&self.tombstones).has(&name, record.listing.id) {
-                // The pipeline was deleted. Register the replica without starting it, so that the first
-                // `reconcile` finds and removes it.
-                lock(&self.replicas).insert(name, Replica::new(record));
-            } else {
-                self.run_replica(&name, record).map_err(|refusal| failed(one_line(&refusal.problems())))?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Updates the error that clients get for each replica that isn't open yet. The old error was recorded
-    /// before the cluster started, and says that the server has no cluster.
-    fn explain_unopened_replicas(&self, records: &BTreeMap<String, Record>) {
-        for name in self.pipelines.failures().into_keys() {
-            if is_replica(&self.pipelines.directory().join(&name)) {
-                // A replica can be opened only with the pipeline's id in the cluster, and that id is stored
-                // in the replica's `Record`.
-                let has_id = records.contains_key(&name);
-                self.pipelines.record_failure(&name, vec![why_unopened(has_id)]);
-            }
-        }
-    }
-
-    /// Starts the cluster's threads:
-    ///
-    /// - `cluster-gossip` gossips this server's roles, and spreads the leaders over the servers.
-    /// - `cluster-disk` probes the disk.
-    /// - `cluster-clocks` reads the other servers' clocks.
-    /// - `cluster-service` checks a service's outputs. Each service has such a thread.
-    /// - `cluster-pipelines` follows the cluster's list of pipelines, and adds this server's pipelines to it.
     fn start_threads(self: &Arc<Self>) -> Result {
-        let mut balancer = Balancer::new();
+        let mut shown = BTreeSet::new();
         self.repeat("cluster-gossip", move |cluster| {
-            cluster.introduce_peers();
-            cluster.gossip_roles();
-            balancer.turn(cluster);
-            thread::sleep(cluster.idle_pause().min(3 * INTERVAL));
+            cluster.gossip(&mut shown);
+            cluster.leaders.balance();
+            thread::sleep(cluster.replicas.idle_pause().min(3 * INTERVAL));
         })?;
-        let mut probe = Arc::clone(&self.disk).prober(self.pipelines.directory());
+        let mut probe = Arc::clone(&self.replicas.fitness.disk).prober(self.pipelines.directory());
         self.repeat("cluster-disk", move |_| {
             probe();
             thread::sleep(INTERVAL);
         })?;
         self.repeat("cluster-clocks", |cluster| {
-            cluster.clocks.read();
+            cluster.replicas.fitness.clocks.read();
             thread::sleep(INTERVAL);
         })?;
         for host in self.pipelines.kinds().services.all() {
             let mut keeper = Keeper::new(Arc::clone(host));
             self.repeat("cluster-service", move |cluster| keeper.turn(cluster))?;
         }
-        self.repeat("cluster-pipelines", Self::run_round)
+        let mut seen_edits = 0;
+        self.repeat("cluster-pipelines", move |cluster| {
+            cluster.list.run_round();
+            cluster.warnings.update(cluster);
+            seen_edits = cluster.list.wait_for_round(seen_edits);
+        })
     }
 
-    /// Calls `turn` in a loop, on a new thread called `name`, until this server stops.
+    /// Calls `turn` in a loop, on a new thread, until this server stops.
     fn repeat(self: &Arc<Self>, name: &str, mut turn: impl FnMut(&Self) + Send + 'static) -> Result {
         let cluster = Arc::downgrade(self);
         let run = move || {
             while let Some(cluster) = cluster.upgrade()
-                && cluster.ensure_running().is_ok()
+                && cluster.replicas.ensure_running().is_ok()
             {
                 turn(&cluster);
             }
@@ -151,20 +127,45 @@ impl Cluster {
     }
 }
 
+/// Waits until this server's own host name resolves, and then starts its Raft node. Also changes `settings`,
+/// so that gossip uses the same addresses as Raft.
+fn start_raft(settings: &mut ClusterSettings, url: &str, data: &Path) -> Result<Arc<Raft>, BoxError> {
+    // No pipeline's name has a dot.
+    let directory = data.join("cluster.raft");
+    if settings.peers.is_none() {
+        // `cluster migrate` of dd7a798a and c84ff104 wrote this file.
+        let path = directory.join("peers.json");
+        match files::read_sealed(&path).and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+            Ok(peers) => settings.peers = Some(peers),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => Err(format!(
+                "cannot read {}: {error}; start the server with `--node` and `--peers`",
+                path.display()
+            ))?,
+        }
+    }
+    if settings.peers.is_none()
+        && let Some(any_port) = settings.bind.filter(|address| address.port() == 0)
+    {
+        // Raft and gossip share one port, which both must know before they start.
+        settings.bind = Some(TcpListener::bind(any_port)?.local_addr()?);
+    }
+    let mut raft = settings.for_raft(url, &directory)?;
+    if raft.seeds.is_some() {
+        // Raft would blame a wrong address on `peers`, which this server doesn't have.
+        settings.for_gossip(url)?.check()?;
+    }
+    let mut is_logged = false;
+    let own = raft.wait_for_address(OWN_NAME_TIMEOUT, |reason| {
+        if !std::mem::replace(&mut is_logged, true) {
+            log(format_args!("cluster: waiting up to {OWN_NAME_TIMEOUT:?} for this server's name: {reason}"));
+        }
+    })?;
+    settings.gossip_with_peers(&raft, own);
+    raft.bind.get_or_insert(own);
+    Ok(Raft::start(raft)?)
+}
+
 fn failed(error: impl Display) -> Error {
     Error::Cluster(error.to_string())
-}
-
-fn unreadable(data: &Path, error: io::Error) -> Error {
-    Error::Data { path: data.to_owned(), error }
-}
-
-/// Explains why a replica that was found at startup isn't open.
-fn why_unopened(has_id: bool) -> Problem {
-    if has_id {
-        Problem::new("its replica isn't open yet").help("try again")
-    } else {
-        Problem::new("the pipeline's cluster id is missing from its directory")
-            .help("create the pipeline again, with the same definition")
-    }
 }

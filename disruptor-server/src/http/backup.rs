@@ -62,7 +62,8 @@ struct BackupRecords(Vec<u8>);
 pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Response> {
     app.pipelines.wait_while_opening().await;
     let sources = blocking(move || {
-        let (replicated, warnings) = app.cluster.as_ref().map(|it| it.all_pipelines()).unwrap_or_default();
+        let (replicated, warnings) =
+            app.cluster.as_ref().map(|it| it.list.all_pipelines()).unwrap_or_default();
         // Wait for any change of a pipeline to end, so that each pipeline is listed as open or as failed.
         let _one_at_a_time = app.pipelines.lock_changes();
         let all_targets = targets_by_pipeline(&app, replicated);
@@ -267,7 +268,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
 fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>> {
     let Some(service) = find(app, name)?.pipeline.spec().service.clone() else { return Ok(None) };
     // A service's log is the pipeline with the service's name.
-    let is_replicated = app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(&service));
+    let is_replicated = app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.has(&service));
     Ok(if is_replicated { Some(service) } else { None })
 }
 
@@ -384,9 +385,9 @@ fn identity_bounds(app: &Shared, name: &str) -> Result<Bounds> {
     let instance = find_as_leader(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
     let mut bounds = build!(Bounds { format: FORMAT, instance });
     if let Some(cluster) = &app.cluster
-        && let Some(status) = cluster.status(name)
+        && let Some(status) = cluster.replicas.status(name)
     {
-        if !cluster.is_available(name) {
+        if !cluster.replicas.is_available(name) {
             let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             return Err(ApiError::later(format!("the leader of `{name}` can't commit events now{reason}")));
         }
@@ -548,8 +549,8 @@ fn catch_up_for_restore(app: &Shared, definition: &Definition, as_local: bool) -
     let will_replicate = definition.is_replicated() && !as_local;
     // Even a local restore must catch up if this server has a replica, which may belong to a deleted
     // pipeline. Otherwise the restore would report that the pipeline exists, and the client might skip it.
-    if will_replicate || cluster.has_replica(&definition.name) {
-        cluster.catch_up(&definition.name, "restore the pipeline")?;
+    if will_replicate || cluster.replicas.has(&definition.name) {
+        cluster.list.catch_up(&definition.name, "restore the pipeline")?;
     }
     Ok(())
 }

@@ -95,7 +95,7 @@ fn change_definition(
         // Apply any change to this pipeline that this server has missed, so that the request isn't checked
         // against an outdated definition.
         let action_in_errors = "change the pipeline";
-        cluster.catch_up(pipeline, action_in_errors)?;
+        cluster.list.catch_up(pipeline, action_in_errors)?;
     }
     // Keep other edits out, from the check of the revision until the definition is replaced.
     let _one_at_a_time = lock(&app.editing);
@@ -145,7 +145,7 @@ fn check_same_name(definition: &Definition, pipeline: &str) -> Result {
 ///
 /// Returns the pipeline as the client has read it, or `None` if the client has named no revision.
 fn check_revision(app: &Shared, pipeline: &str, expected: Option<&str>) -> Result<Option<Original>> {
-    let has_replica = app.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(pipeline));
+    let has_replica = app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.has(pipeline));
     if has_replica && expected.is_none() {
         // Skip `find`, which needs an open pipeline. The edit may correct a definition that keeps the replica
         // from opening.

@@ -50,7 +50,7 @@ fn describe_cluster(app: &App, access: &Access, cluster: &Cluster) -> ClusterDet
     } else {
         (gossip_problem.into_iter().chain(cluster.problem()).collect(), cluster.warnings())
     };
-    let visible = cluster.statuses().into_iter().filter(|(name, _)| is_visible(name));
+    let visible = cluster.replicas.statuses().into_iter().filter(|(name, _)| is_visible(name));
     let pipelines: Vec<_> =
         visible.map(|(name, status)| describe_pipeline(cluster, &members, name, status)).collect();
     build!(ClusterDetails {
@@ -70,7 +70,7 @@ fn describe_pipeline(
     name: String,
     status: Status,
 ) -> ReplicatedPipeline {
-    let details = cluster.details(&name);
+    let details = cluster.replicas.details(&name);
     build!(ReplicatedPipeline {
         copies: members
             .iter()
@@ -158,7 +158,8 @@ pub(super) async fn promote(
     Path(pipeline): Path<String>,
     access: Access,
 ) -> Result<Response> {
-    run_command(&app, &access, pipeline, |cluster, name| cluster.promote(name, HANDOVER_TIMEOUT)).await
+    run_command(&app, &access, pipeline, |cluster, name| cluster.leaders.promote(name, HANDOVER_TIMEOUT))
+        .await
 }
 
 /// Continue a pipeline from this server's replica
@@ -177,7 +178,8 @@ pub(super) async fn resolve(
     Path(pipeline): Path<String>,
     access: Access,
 ) -> Result<Response> {
-    run_command(&app, &access, pipeline, |cluster, name| cluster.resolve(name, HANDOVER_TIMEOUT)).await
+    run_command(&app, &access, pipeline, |cluster, name| cluster.leaders.resolve(name, HANDOVER_TIMEOUT))
+        .await
 }
 
 /// Runs a command for a replicated pipeline, and shows the cluster afterwards. `command` returns `None` if
@@ -189,7 +191,7 @@ async fn run_command(
     command: fn(&Cluster, &str) -> Option<Result<(), disruptor_cluster::Error>>,
 ) -> Result<Response> {
     let cluster = cluster(app)?;
-    cluster.ensure_running()?;
+    cluster.replicas.ensure_running()?;
     let shared = Arc::clone(&cluster);
     let name = pipeline.clone();
     match blocking(move || command(&shared, &name)).await? {

@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 ///
 /// The pipeline may be reopened meanwhile, so the caller must look it up again afterwards.
 pub(super) async fn catch_up_with_leader(app: &App, name: &str) -> Result {
-    let Some(cluster) = app.cluster.as_ref().filter(|it| it.has_replica(name)) else { return Ok(()) };
+    let Some(cluster) = app.cluster.as_ref().filter(|it| it.replicas.has(name)) else { return Ok(()) };
     // Ask the cluster for the last committed sequence, instead of trusting this server's replica. This server
     // may have been cut off or paused, and may not know yet that another leader has replaced it.
     let (last_committed, _) =

@@ -138,7 +138,7 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
         Err(_) if is_read => return None,
         Err(failure) => return Some(Detour::Respond(failure.into_response())),
     };
-    if cluster.redirects() && can_redirect(rule.served_by, is_read, headers) {
+    if cluster.settings.redirect == Some(true) && can_redirect(rule.served_by, is_read, headers) {
         return Some(Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response)));
     }
     Some(Detour::Forward(leader))
@@ -149,7 +149,7 @@ fn needs_leader(served_by: ServedBy, cluster: &Cluster, pipeline: &str) -> bool 
     match served_by {
         ServedBy::Any => false,
         // If no leader that accepts events is known, this server serves the request itself.
-        ServedBy::LeaderIfAny => cluster.is_available(pipeline),
+        ServedBy::LeaderIfAny => cluster.replicas.is_available(pipeline),
         ServedBy::Leader | ServedBy::Connection | ServedBy::Stages | ServedBy::StagesWithoutRedirect => true,
     }
 }
@@ -184,12 +184,12 @@ fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool
 async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option<Status> {
     let mut status = None;
     let is_done_waiting = || {
-        status = cluster.status(pipeline);
+        status = cluster.replicas.status(pipeline);
         match &status {
             // This server leads, or knows of a problem, so waiting is unlikely to help.
             Some(status) if status.role == Role::Leader || status.problem.is_some() => true,
             // A standby waits until it knows a leader that accepts events.
-            Some(status) => status.leader.is_some() && cluster.is_available(pipeline),
+            Some(status) => status.leader.is_some() && cluster.replicas.is_available(pipeline),
             // There is no running replica. If the pipeline is open here, it isn't replicated, so stop
             // waiting. If it isn't open, keep waiting, because another server may just have created it.
             None => app.pipelines.get(pipeline).is_some(),
@@ -203,7 +203,7 @@ impl Leader {
     /// Finds the server to forward a request with these headers to. Returns `None` if this server leads the
     /// pipeline, or if the pipeline isn't replicated.
     pub(super) async fn find(app: &App, pipeline: &str, headers: &HeaderMap) -> Result<Option<Self>> {
-        let Some(cluster) = app.cluster.as_ref().filter(|it| !it.leads(pipeline)).cloned() else {
+        let Some(cluster) = app.cluster.as_ref().filter(|it| !it.replicas.leads(pipeline)).cloned() else {
             return Ok(None);
         };
         let Some(status) = wait_for_status(app, &cluster, pipeline).await else { return Ok(None) };
@@ -258,7 +258,7 @@ impl Leader {
 
         let pool = app
             .connections
-            .pool(self.cluster.ca_file())
+            .pool(self.cluster.settings.ca_file.as_deref())
             .map_err(|detail| ApiError::later(detail).help("set `server.cluster.ca_file` to a PEM file"))?;
         let pending_response = pool.request(request);
         let leader = Arc::new(self);
@@ -314,8 +314,9 @@ impl Leader {
     /// `failure`. If there is a new leader by then, the error tells the client to retry at once.
     async fn wait_for_successor(&self, failure: ApiError) -> ApiError {
         let has_successor = || {
-            let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
-            leader.is_some_and(|leader| leader != self.node) && self.cluster.is_available(&self.pipeline)
+            let leader = self.cluster.replicas.status(&self.pipeline).and_then(|status| status.leader);
+            leader.is_some_and(|leader| leader != self.node)
+                && self.cluster.replicas.is_available(&self.pipeline)
         };
         if poll_until(LEADER_TIMEOUT, LEADER_POLL_INTERVAL, has_successor).await {
             failure.retry(Duration::ZERO)
@@ -347,7 +348,7 @@ impl Leader {
         if app.is_stopping() {
             return Some("this server stops");
         }
-        let leader = self.cluster.status(&self.pipeline).and_then(|status| status.leader);
+        let leader = self.cluster.replicas.status(&self.pipeline).and_then(|status| status.leader);
         if leader.as_ref() != Some(&self.node) {
             return Some("it no longer leads the pipeline");
         }
@@ -358,7 +359,7 @@ impl Leader {
     async fn wait_for_last_responses(&self) {
         // A leader that has merely stepped down can still respond, but one that is gone can't. So stop early
         // if this server has lost its Raft connection to the leader.
-        poll_until(DRAIN_TIMEOUT, POLL_INTERVAL, || self.cluster.is_disconnected_from(&self.node)).await;
+        poll_until(DRAIN_TIMEOUT, POLL_INTERVAL, || !self.cluster.raft.is_connected(&self.node)).await;
     }
 }
 

@@ -28,7 +28,8 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
     // Ask this before `is_replicated` below. When this server's replica appears, this answer can turn false
     // as `is_replicated` turns true. In the opposite order, both calls could return false, and an existing
     // pipeline would get a 404.
-    let cluster_may_have_it = app.cluster.as_ref().is_some_and(|cluster| cluster.may_await_replica(name));
+    let cluster_may_have_it =
+        app.cluster.as_ref().is_some_and(|cluster| cluster.list.may_await_replica(name));
     // The pipeline exists, but has failed to open.
     if let Some(mut problems) = app.pipelines.failure(name) {
         add_problem_of_replica(app, name, &mut problems);
@@ -54,7 +55,7 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
 
 /// Adds the problem that this server's replica of the pipeline reports, unless `problems` already has it.
 fn add_problem_of_replica(app: &App, name: &str, problems: &mut Vec<Problem>) {
-    let status = app.cluster.as_ref().and_then(|cluster| cluster.status(name));
+    let status = app.cluster.as_ref().and_then(|cluster| cluster.replicas.status(name));
     let Some(cause) = status.and_then(|status| status.problem) else { return };
     let is_known = problems.iter().any(|problem| cause.contains(&problem.text));
     if !is_known {
@@ -87,7 +88,7 @@ pub(super) fn find_as_leader(app: &App, name: &str) -> Result<Arc<Hosted>> {
     let hosted = find(app, name)?;
     // A replica that is stopping has no status any more, while its pipeline is still open.
     match &app.cluster {
-        Some(cluster) if cluster.has_replica(name) && !cluster.leads(name) => {
+        Some(cluster) if cluster.replicas.has(name) && !cluster.replicas.leads(name) => {
             Err(PublishError::Standby.into())
         }
         _ => Ok(hosted),
@@ -96,7 +97,7 @@ pub(super) fn find_as_leader(app: &App, name: &str) -> Result<Arc<Hosted>> {
 
 /// Whether this server runs a replica of the pipeline. The pipeline itself may not be open yet.
 pub(super) fn is_replicated(app: &App, name: &str) -> bool {
-    app.cluster.as_ref().is_some_and(|cluster| cluster.status(name).is_some())
+    app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.status(name).is_some())
 }
 
 /// Returns the service whose log this pipeline is.

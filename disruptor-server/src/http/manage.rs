@@ -197,7 +197,7 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
     let mut by_name = BTreeMap::new();
     // A replica must be listed even while it is closed, as during a change of leader. So give every replica a
     // placeholder status first. The next loop overwrites the placeholders of the replicas that are open.
-    let replicas = app.cluster.as_ref().map(|cluster| cluster.replica_names()).unwrap_or_default();
+    let replicas = app.cluster.as_ref().map(|cluster| cluster.replicas.names()).unwrap_or_default();
     for name in replicas.into_iter().filter(|name| access.allows(&app, name)) {
         by_name.insert(name.clone(), closed_status(name));
     }
@@ -257,7 +257,7 @@ pub(super) async fn delete(State(app): State<Shared>, Path(pipeline): Path<Strin
         // This server may have missed the pipeline's creation on another server, and a 404 would then be
         // wrong. So first apply what the cluster's list of pipelines says about this name.
         let name = pipeline.clone();
-        blocking(move || cluster.catch_up(&name, "delete the pipeline")).await??;
+        blocking(move || cluster.list.catch_up(&name, "delete the pipeline")).await??;
     }
     match find(&app, &pipeline) {
         Ok(_) => Err(ApiError::later("the pipeline has just been recreated")),

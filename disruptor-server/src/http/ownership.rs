@@ -43,7 +43,7 @@ pub(super) fn refuse_start_or_stop_of_service(hosted: &Hosted) -> Result {
 pub(super) fn refuse_resend_in_replicated_service(app: &App, hosted: &Hosted) -> Result {
     if let Some(service) = &hosted.pipeline.spec().service
         && let Some(cluster) = &app.cluster
-        && cluster.has_replica(service)
+        && cluster.replicas.has(service)
     {
         let detail = "a resent output would make the sequences on this server differ from the other replicas";
         let help = "deliver the event yourself, and then dismiss the dead letter";

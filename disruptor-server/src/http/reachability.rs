@@ -20,7 +20,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) async fn unreachable_leaders(app: &App) -> Vec<Alert> {
     let Some(cluster) = &app.cluster else { return Vec::new() };
     // With redirects, the URLs may be meant only for clients.
-    if cluster.redirects() {
+    if cluster.settings.redirect == Some(true) {
         return Vec::new();
     }
     let mut checks = Vec::new();
@@ -36,7 +36,7 @@ pub(super) async fn unreachable_leaders(app: &App) -> Vec<Alert> {
 /// Returns the URL of each other server that leads a pipeline, by the server's name.
 fn urls_of_other_leaders(cluster: &Cluster) -> BTreeMap<String, String> {
     let mut urls = BTreeMap::new();
-    for status in cluster.statuses().into_values() {
+    for status in cluster.replicas.statuses().into_values() {
         if let Some(leader) = status.leader
             && leader != cluster.node()
             && let Some(url) = status.url
@@ -49,14 +49,14 @@ fn urls_of_other_leaders(cluster: &Cluster) -> BTreeMap<String, String> {
 
 /// Sends a request in the way that a forwarded one takes. A response with any status is a success.
 async fn call(app: &App, cluster: &Cluster, url: &str) -> Result<(), String> {
-    if url == cluster.url().trim_end_matches('/') {
+    if url == cluster.url.trim_end_matches('/') {
         return Err("this server has the same URL".to_owned());
     }
     let address = format!("{url}/health/live").parse::<Uri>().map_err(|error| error.to_string())?;
     if is_downgrade(app, &address) && !app.settings().tokens.is_empty() {
         return Err("it doesn't use HTTPS, so it can't be sent a client's token".to_owned());
     }
-    let pool = app.connections.pool(cluster.ca_file())?;
+    let pool = app.connections.pool(cluster.settings.ca_file.as_deref())?;
     match tokio::time::timeout(RESPONSE_TIMEOUT, pool.get(address)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(root_cause(&error)),

@@ -329,8 +329,8 @@ fn observe_cluster(cluster: &Cluster) -> ObservedCluster {
         moved_aside: cluster.moved_aside(),
         standbys: BTreeSet::new(),
     };
-    for (name, status) in cluster.statuses() {
-        if let Some(text) = cluster.details(&name).and_then(|details| details.warning) {
+    for (name, status) in cluster.replicas.statuses() {
+        if let Some(text) = cluster.replicas.details(&name).and_then(|details| details.warning) {
             observed.warnings.push((Some(name.clone()), text));
         }
         if status.role != Role::Leader {

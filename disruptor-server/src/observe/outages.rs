@@ -165,7 +165,7 @@ impl Detector {
         // If this server has left the cluster, report an outage at once. The grace period is meant for
         // brief interruptions, such as a change of leader.
         if let Some(cluster) = cluster
-            && cluster.has_begun_leaving()
+            && cluster.replicas.is_leaving()
             && let Some(reason) = cluster.problem()
         {
             outages.0.insert(CLUSTER.to_owned(), Outage { cause: Cause::Replication, reason });
@@ -208,7 +208,7 @@ impl Detector {
 /// `outages` already, a journal's problem replaces that entry, but a service's problem leaves it as it is.
 fn add_outages_of_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Option<&Cluster>) {
     // A cluster watches the server's disk. A problem with it affects every pipeline, replicated or not.
-    let disk_problem = cluster.and_then(Cluster::disk_problem);
+    let disk_problem = cluster.and_then(|it| it.replicas.fitness.disk_problem());
     for hosted in pipelines.list() {
         let journal_problem = disk_problem.clone().or_else(|| hosted.pipeline.stream().unavailable());
         if let Some(reason) = journal_problem {
@@ -234,15 +234,15 @@ fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
     let mut replicated = BTreeMap::new();
     // Check this before `statuses`. In the other order, a replica could open between the two calls. The
     // result would then have neither an entry for that replica nor the entry `CLUSTER`.
-    let is_opening_replicas = !cluster.has_tried_to_reconcile();
+    let is_opening_replicas = !cluster.list.has_tried();
     if is_opening_replicas {
         replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
     }
-    for (name, status) in cluster.statuses() {
+    for (name, status) in cluster.replicas.statuses() {
         let reason = why_unavailable(status);
         // `is_available` decides, and the status only supplies the reason. A leader may report a problem and
         // still accept events.
-        let problem = if cluster.is_available(&name) { None } else { Some(reason) };
+        let problem = if cluster.replicas.is_available(&name) { None } else { Some(reason) };
         replicated.insert(name, problem);
     }
     if replicated.is_empty() {

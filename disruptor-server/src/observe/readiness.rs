@@ -47,18 +47,22 @@ impl Observer {
 }
 
 fn is_catching_up(cluster: &Cluster, name: &str) -> bool {
-    let votes = cluster.details(name).is_some_and(|it| it.voters.iter().any(|voter| voter == cluster.node()));
+    let votes = cluster
+        .replicas
+        .details(name)
+        .is_some_and(|it| it.voters.iter().any(|voter| voter == cluster.node()));
     cluster
+        .replicas
         .status(name)
         .is_some_and(|it| it.leader.is_some() && it.problem.is_none() && (it.lag > 0 || !votes))
 }
 
 fn why_out_of_cluster(cluster: &Cluster) -> Option<&'static str> {
-    if cluster.has_begun_leaving() {
+    if cluster.replicas.is_leaving() {
         Some("this server is leaving the cluster, or has left it")
-    } else if cluster.disk_problem().is_some() {
+    } else if cluster.replicas.fitness.disk_problem().is_some() {
         Some("this server's disk doesn't respond")
-    } else if !cluster.reaches_majority() {
+    } else if !cluster.raft.reaches_majority() {
         Some("this server doesn't reach a majority of the cluster")
     } else {
         None

@@ -289,14 +289,14 @@ fn pause(stopped: &Receiver<()>, time: Duration) -> Result<(), Stopped> {
 /// `found`.
 fn add_reports_of_cluster(found: &mut BTreeMap<String, Found>, cluster: &Cluster) {
     for (name, entry) in found.iter_mut() {
-        entry.repairs.extend(cluster.take_repairs(name));
+        entry.repairs.extend(cluster.outputs.take_repairs(name));
     }
-    for name in cluster.statuses().into_keys() {
-        let details = cluster.details(&name);
+    for name in cluster.replicas.statuses().into_keys() {
+        let details = cluster.replicas.details(&name);
         found.entry(name).or_default().replica = details;
     }
     // The cluster stores its list of pipelines in a replicated stream too, whose entry is named `CLUSTER`.
-    if let Some(details) = cluster.list_details() {
+    if let Some(details) = cluster.raft.list_details() {
         found.insert(CLUSTER.to_owned(), Found { replica: Some(details), ..Found::default() });
     }
 }
@@ -309,7 +309,8 @@ impl Observer {
         // Drop the records of pipelines that are gone. A replicated pipeline keeps its record as long as the
         // cluster has it, because it is missing from `found` for a moment while it is reopened.
         records.retain(|name, _| {
-            found.contains_key(name) || self.cluster.as_ref().is_some_and(|cluster| cluster.has_replica(name))
+            found.contains_key(name)
+                || self.cluster.as_ref().is_some_and(|cluster| cluster.replicas.has(name))
         });
         for (name, entry) in found {
             records.entry(name.clone()).or_default().add_found(&name, entry);
@@ -484,10 +485,10 @@ impl Observer {
         if name == CLUSTER {
             // `CLUSTER` stands for the cluster's list of pipelines, which is a replicated stream too.
             // `scrub_list` both requests the replica's check and returns the `Scrub`.
-            return self.cluster.as_ref()?.scrub_list();
+            return self.cluster.as_ref()?.raft.scrub_list();
         }
         if let Some(cluster) = &self.cluster {
-            cluster.scrub_replica_files(name);
+            cluster.replicas.scrub(name);
         }
         Some(Scrub::new(self.pipelines.get(name)?.pipeline.stream()))
     }
@@ -501,7 +502,7 @@ impl Observer {
         stopped: &Receiver<()>,
     ) -> Result<bool, Stopped> {
         let deadline = Instant::now() + REOPEN_TIMEOUT;
-        while Instant::now() < deadline && self.cluster.as_ref().is_some_and(|it| it.has_replica(name)) {
+        while Instant::now() < deadline && self.cluster.as_ref().is_some_and(|it| it.replicas.has(name)) {
             pause(stopped, REOPEN_POLL_INTERVAL)?;
             if let Some(hosted) = self.pipelines.get(name) {
                 scrub.resume(hosted.pipeline.stream());
@@ -539,7 +540,8 @@ impl Observer {
     /// counts as `Intact` too.
     fn files_of_replica(&self, name: &str, since: Instant) -> OtherFiles {
         let Some(cluster) = self.cluster.as_deref() else { return OtherFiles::Intact };
-        let replica = if name == CLUSTER { cluster.list_details() } else { cluster.details(name) };
+        let replica =
+            if name == CLUSTER { cluster.raft.list_details() } else { cluster.replicas.details(name) };
         let Some(replica) = replica else { return OtherFiles::Intact };
         if replica.scrubbed_at.is_some_and(|began| began >= since) {
             return OtherFiles::Intact;

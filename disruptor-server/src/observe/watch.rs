@@ -282,7 +282,7 @@ impl Observer {
     /// dismissed.
     fn replicate_old_settlements(&self) {
         let Some(cluster) = &self.cluster else { return };
-        for (name, status) in cluster.statuses() {
+        for (name, status) in cluster.replicas.statuses() {
             // Only a leader can write notes.
             if status.role == Role::Leader
                 && let Some(hosted) = self.pipelines.get(&name)

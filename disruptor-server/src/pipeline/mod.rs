@@ -50,7 +50,7 @@ use disruptor_api::{self as api, Topology, build};
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
-use disruptor_engine::{CommitError, ConsumerInfo, Error, Options, Outcome, Receipt, Sequence, Stream};
+use disruptor_engine::{CommitError, Error, Options, Outcome, Receipt, Sequence, Stream};
 
 pub(crate) use change::replace_definition;
 pub(crate) use control::{STAGES_NOTE, STOPPED};
@@ -251,22 +251,12 @@ impl Pipeline {
         })
     }
 
-    /// Returns the consumers of removed stages that exist again.
-    ///
-    /// A leader may run a stage for a while after this replica has removed it. The stage's replicated
-    /// position then recreates its consumer, which holds retention back.
-    pub(crate) fn returned_stages(&self) -> Vec<ConsumerInfo> {
-        if self.removed_stages.is_empty() {
-            return Vec::new();
-        }
-        let mut consumers = self.stream.consumers();
-        consumers.retain(|consumer| self.removed_stages.contains(&consumer.name));
-        consumers
-    }
-
-    /// Removes the consumers of the [`returned_stages`](Self::returned_stages).
+    /// Removes the consumers of removed stages that exist again. A leader may run a stage for a while after
+    /// this replica has removed it. The stage's replicated position then recreates its consumer.
     pub(crate) fn remove_returned_stages(&self) -> Result<(), Error> {
-        for consumer in self.returned_stages() {
+        for consumer in
+            self.stream.consumers().into_iter().filter(|it| self.removed_stages.contains(&it.name))
+        {
             change::remove_stage(&self.stream, &self.definition.name, &consumer)?;
         }
         Ok(())

@@ -44,8 +44,6 @@ pub(crate) trait Replicated: Send + Sync {
         original: Option<&Original>,
         limit: Duration,
     ) -> Result<Arc<Hosted>>;
-    /// Whether this server has a replica that was a local pipeline, and that the cluster doesn't list yet.
-    fn is_converting(&self, name: &str) -> bool;
     /// Fails unless the cluster can take a restored pipeline. The caller holds the change lock.
     fn check_restore(&self, definition: &Definition) -> Result;
     /// Converts a restored pipeline that is open as a local one. The caller holds the change lock.

@@ -196,7 +196,7 @@ impl Pipelines {
 
     /// Fails if a service or a pipeline of this server has the name. The refusal is:
     ///
-    /// - `Later` if a pipeline with this name is only half restored, or half converted to a replicated one.
+    /// - `Later` if a pipeline with this name is only half restored.
     /// - `Conflict` otherwise. The client may then skip this pipeline's restore.
     fn check_name_is_unused(&self, name: &str) -> Result {
         if let Some(host) = self.kinds().services.owner_of(name) {
@@ -204,11 +204,7 @@ impl Pipelines {
             let help = "stop the server, and restore with `disruptor restore --data DIRECTORY`";
             return Err(Refusal::Conflict(Problem::new(text).help(help)));
         }
-        if let Some(cluster) = self.cluster().filter(|cluster| cluster.has_replica(name)) {
-            if cluster.is_converting(name) {
-                let text = format!("this server has `{name}`, but is still adding it to the cluster");
-                return Err(Refusal::Later(Problem::new(text).help("try again")));
-            }
+        if self.cluster().is_some_and(|cluster| cluster.has_replica(name)) {
             return Err(already_exists(name));
         }
         // `get` finds an open pipeline, and `failure` one that is recorded as failed.
@@ -284,8 +280,7 @@ impl Pipelines {
             remove_directory(directory)?;
             log(format_args!("pipeline `{name}`: its restore hasn't finished, and is undone; repeat it"));
         } else {
-            // The pipeline may have events that the backup lacks. It can have accepted them while it was
-            // briefly a replica during a failed conversion, or under release 63fbeac.
+            // The pipeline may have events that the backup lacks. An earlier release can have accepted them.
             // `fence_off` stops its consumers from writing to the directory that is about to move.
             fence_off(&self.stream_directory(name));
             let moved = move_aside(directory).map_err(|error| {

@@ -234,10 +234,12 @@ fn open_observer(
     if let Some(cluster) = cluster {
         // The observer holds the cluster, so a strong reference would form a cycle.
         let weak_observer = Arc::downgrade(&observer);
-        cluster.set_alert_source(Box::new(move |thresholds| {
-            let observer = weak_observer.upgrade()?;
-            Some(observer.evaluate(thresholds).alerts)
-        }));
+        cluster.own_alerts.get_or_init(|| {
+            Box::new(move |thresholds| {
+                let observer = weak_observer.upgrade()?;
+                Some(observer.evaluate(thresholds).alerts)
+            })
+        });
     }
     observer
 }
@@ -270,7 +272,7 @@ pub(super) fn create_pipelines(app: &App, config: Config) -> Result<(), Error> {
             Some(cluster) => app
                 .pipelines
                 .check_replicated_entry(&definition)
-                .map(|()| cluster.queue_declaration(definition.clone())),
+                .map(|()| cluster.list.queue_declaration(definition.clone())),
             None => create_local_pipeline(app, &definition),
         };
         if let Err(problems) = result.map_err(Refusal::problems) {
@@ -300,7 +302,8 @@ pub(super) fn log_failures(app: &App) {
     for (name, problems) in app.pipelines.failures() {
         // A replica is listed as failed until the cluster has opened it. If its replication is already
         // running, that is no real failure.
-        let is_replicating = app.cluster.as_ref().is_some_and(|cluster| cluster.status(&name).is_some());
+        let is_replicating =
+            app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.status(&name).is_some());
         if is_replicating {
             continue;
         }

@@ -134,7 +134,7 @@ impl Services {
             return Err(problems);
         }
         let services = Self(Arc::new(hosts));
-        // `None` means that messages can't reach other servers. In a cluster, `Cluster::connect_pipelines`
+        // `None` means that messages can't reach other servers. In a cluster, `Cluster::start`
         // later connects the channels again, with a relay to the other servers.
         services.connect_channels(None).map_err(|error| vec![Problem::new(error.to_string())])?;
         Ok(services)

@@ -14,7 +14,7 @@ pub(crate) const ROUTED_ID_PREFIX: &str = "route/";
 
 /// An event that is waiting to be published. Servers send this struct to each other, so its fields are a wire
 /// format.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Delivery {
     pub(super) id: String,
     data: Vec<u8>,
@@ -29,6 +29,10 @@ pub(crate) struct Delivery {
 }
 
 impl Delivery {
+    pub(crate) fn size(&self) -> usize {
+        self.id.len() + self.data.len()
+    }
+
     /// Creates the delivery of an event, with `data` in place of the event's own data.
     pub(super) fn new(source: &str, event: &Event<'_>, data: &[u8], is_json: bool) -> Self {
         Self {

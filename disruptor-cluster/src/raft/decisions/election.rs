@@ -66,10 +66,10 @@ fn latest_leader_of_cluster<'a>(
     others: &'a [Standing],
     cluster: Option<u64>,
 ) -> Option<&'a Standing> {
-    // A pipeline's leader must belong to `cluster`. The group `Key::REGISTRY`, which replicates the list of
+    // A pipeline's leader must belong to `cluster`. The group `Key::LIST`, which replicates the list of
     // pipelines, accepts a leader from any cluster.
-    let is_registry = *key == Key::REGISTRY;
-    let is_acceptable = |history: History| is_registry || cluster == Some(history.cluster);
+    let is_list = *key == Key::LIST;
+    let is_acceptable = |history: History| is_list || cluster == Some(history.cluster);
     let leaders = others.iter().filter(|other| other.is_leader && other.history.is_some_and(is_acceptable));
     // Several replicas can claim to lead. Prefer the latest Raft log (`history`), then the latest vote.
     leaders.max_by_key(|leader| (leader.history, leader.vote))

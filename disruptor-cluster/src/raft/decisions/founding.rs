@@ -1,9 +1,5 @@
-//! Which replicas begin a group's log. The replica with the best past founds it, once every node that could
-//! have a better one has responded.
-//!
-//! A *group* is the Raft group of one stream. To *found* it is to begin its log, and the *founders* are its
-//! first voters. A replica's *past* says where the contents of its stream come from. From worst to best, that
-//! is nowhere, an unreplicated stream, replication through NATS, or an earlier Raft log.
+//! From which replica a history begins. Founding, converting, restoring and recovering all choose the
+//! [`best`] one. They differ only in who must have responded: a recovery does without the lost nodes.
 
 use std::time::Duration;
 
@@ -34,103 +30,100 @@ pub(crate) enum Step {
     /// All replicas that respond begin as voters.
     Together,
     Wait,
-    /// This many more nodes must respond.
+    /// This many more nodes must respond. If none, the events that the stream should have are lost.
     LacksResponses(usize),
-    /// The replicas come from NATS, and only an operator can tell which of them to keep.
-    Undecidable,
+    /// Only an operator can choose a replica, for this reason.
+    Undecidable(String),
 }
 
-/// Returns what the replica `own` does next to begin its group's Raft log. `others` are the replicas that
-/// have responded to `own`. None of them has a log yet.
-pub(crate) fn decide(key: &Key, own: &Standing, others: &[Standing], census: Census) -> Step {
-    let responded = others.len() + 1;
-    let best = best_replica(key, own, others);
-    // The stream is known to have had events, but even `best` has no record of them (`past`). So wait for the
-    // remaining nodes. `LacksResponses(0)` means that none remain, and that the events count as lost.
-    if census.expects_events && best.past == Past::Nothing {
-        return Step::LacksResponses(census.all_nodes.saturating_sub(responded));
+/// Returns what the first of `all` does next to found its group. None of them has a log.
+pub(crate) fn decide(key: &Key, all: &[Standing], census: Census) -> Step {
+    let best = best(key, all).expect("this replica is one");
+    if census.expects_events && !best.has_contents() {
+        return Step::LacksResponses(census.all_nodes.saturating_sub(all.len()));
     }
-    let needed = needed_responses(best, census);
-    if responded < needed {
-        return Step::LacksResponses(needed - responded);
-    }
-    // This check matters only if `best` was replicated through NATS, and then `needed` counts all nodes.
-    if may_lack_events_from_nats(best, own, others, needed) {
-        return Step::Undecidable;
-    }
-    // Only the best replica begins the log.
-    if best.replica != own.replica {
-        return Step::Wait;
-    }
-    // `own` is the best. If its stream has contents, it begins alone, and the other replicas copy the stream.
-    if best.has_contents() {
-        return Step::Alone;
-    }
-    // All replicas are empty. A node may be connected, but not have opened its replica yet. Give such a node
-    // some time to respond, so that it begins as a voter too.
-    let awaits_connected_nodes = responded < census.connected && census.waited < PATIENCE;
-    if awaits_connected_nodes { Step::Wait } else { Step::Together }
-}
-
-/// Returns the replica that should begin the log. The replicas are ranked first by where their events come
-/// from (`past`), and then by how many events they have committed.
-fn best_replica<'a>(key: &Key, own: &'a Standing, others: &'a [Standing]) -> &'a Standing {
-    let all = others.iter().chain([own]);
-    all.max_by_key(|it| (it.past, it.committed, key.tie_breaker(it.member.disk))).unwrap_or(own)
-}
-
-/// Whether `best` may lack events that another replica acknowledged while the stream was replicated through
-/// NATS. `nodes` counts all nodes, whether or not they have responded.
-fn may_lack_events_from_nats(best: &Standing, own: &Standing, others: &[Standing], nodes: usize) -> bool {
-    let replicas = || others.iter().chain([own]);
-    // A replica's `rank` says how up to date it is, and `best` has the highest. A rank is reliable only if
-    // the replica had caught up with the leader of some term.
-    let has_reliable_rank =
-        |replica: &&Standing| matches!(replica.past, Past::Nats(rank) if rank.is_from_term());
-    if replicas().filter(has_reliable_rank).count() > nodes / 2 {
-        // Each acknowledged event is on some replica of this majority. `best` ranks at least as high as that
-        // replica, and so has the event too.
-        return false;
-    }
-    // A replica whose rank is unreliable may have events that `best` lacks. For example, a replica that loses
-    // the file `replica.json` loses its rank, but keeps its events.
-    replicas().any(|replica| replica.may_exceed_on_nats(best))
-}
-
-/// Returns how many nodes must respond before `best` may begin the log. That depends on where its events come
-/// from.
-fn needed_responses(best: &Standing, census: Census) -> usize {
-    match best.past {
-        // The stream wasn't replicated, so no other node has its events.
+    let needed = match best.past {
         Past::Local => 1,
-        // If the stream was replicated, any node may have the only copy of an acknowledged event, so all must
-        // respond. Those of a cluster on NATS may not all have joined the list yet.
+        // Any node may have the only copy of an event. Those on NATS may not all have joined the list yet.
         Past::Nats(_) => census.all_nodes.max(census.expected),
-        Past::Raft(_) => census.all_nodes,
-        // The replica has events, but has lost the checkpoint that said where they come from.
-        Past::Nothing if best.has_contents() => census.all_nodes,
-        // All replicas that have responded are empty.
-        Past::Nothing => census.min_founders,
+        _ if best.has_contents() => census.all_nodes,
+        _ => census.min_founders,
+    };
+    if all.len() < needed {
+        Step::LacksResponses(needed - all.len())
+    } else if let Err(reason) = check_best(key, all, best, needed) {
+        Step::Undecidable(reason)
+    } else if best.replica != all[0].replica {
+        Step::Wait
+    } else if best.has_contents() {
+        Step::Alone
+    } else if all.len() < census.connected && census.waited < PATIENCE {
+        Step::Wait
+    } else {
+        Step::Together
     }
 }
 
-/// Returns the generation of the Raft log that a pipeline's group is about to begin, which is usually 0. A
-/// log with a higher generation supersedes one with a lower generation.
-pub(crate) fn founding_generation(own: &Standing, others: &[Standing]) -> u64 {
-    let latest = others.iter().chain([own]).filter_map(Standing::generation).max();
-    match latest {
-        None | Some(0) => 0,
-        // An operator's recovery began a log with this generation. The list of pipelines doesn't record that
-        // log, so the group begins anew once all its replicas have lost their logs. But a lost server may
-        // still come back with the recovery's log, and the new log must supersede it.
-        Some(recovered) => recovered + 1,
+/// Returns the replica that has lost the least. All nodes choose the same one.
+pub(crate) fn best<'a>(key: &Key, all: &'a [Standing]) -> Option<&'a Standing> {
+    let tie_breaker = |it: &Standing| key.tie_breaker(it.member.disk);
+    if comes_from_nats(all) {
+        // The rank decides. A deposed leader may have more events, which were never committed.
+        return all.iter().max_by_key(|it| (it.past, tie_breaker(it)));
     }
+    let candidates = || all.iter().filter(|it| is_of_latest_generation(it, all));
+    let committed = candidates().map(|it| it.committed).max()?;
+    // A replica without a log may have more committed events than any log, so those come first. Next, as in
+    // an election, the log with the later last entry wins, even over a longer one.
+    candidates().max_by_key(|it| {
+        (it.end >= committed, it.last, it.past, it.end, it.history.is_some(), tie_breaker(it))
+    })
+}
+
+/// Fails if another replica may have acknowledged events that `best` lacks. `nodes` counts all nodes that may
+/// have a replica.
+pub(crate) fn check_best(key: &Key, all: &[Standing], best: &Standing, nodes: usize) -> Result<(), String> {
+    let advice =
+        format!("run `disruptor cluster resolve {}` on the server whose events you want to keep", key.name);
+    // Each event that was acknowledged on NATS is on one of a majority, and `best` ranks at least as high.
+    let ranked = all.iter().filter(|it| matches!(it.past, Past::Nats(rank) if rank.is_from_term()));
+    if ranked.count() <= nodes / 2 && all.iter().any(|it| it.may_exceed_on_nats(best)) {
+        return Err(format!(
+            "no replica is known to have all events from NATS, because the replicas have diverged, or some \
+             are damaged; {advice}"
+        ));
+    }
+    // The extra events of a replica that has lost its checkpoint may have been dropped by a recovery. Those
+    // of the list don't matter, because the servers import the pipelines that it lacks.
+    let is_unplaced = |it: &&Standing| it.generation().is_none() && !is_of_latest_generation(it, all);
+    match all.iter().filter(is_unplaced).find(|it| it.end > best.end) {
+        Some(longer) if *key != Key::LIST => Err(format!(
+            "{key} ends at {} on `{}`, and at {} on `{}`, whose replica doesn't know which history it belongs \
+             to; {advice}, and then repeat this",
+            best.end, best.member.name, longer.end, longer.member.name
+        )),
+        _ => Ok(()),
+    }
+}
+
+fn is_of_latest_generation(replica: &Standing, all: &[Standing]) -> bool {
+    let latest = all.iter().filter_map(Standing::generation).max();
+    // A replica that has lost its checkpoint must be of generation 0, if there is no other.
+    replica.generation() == latest || replica.past == Past::Nothing && latest == Some(0)
+}
+
+/// Whether some replica's events come from NATS, none knows of a history, and none has other events.
+pub(crate) fn comes_from_nats(all: &[Standing]) -> bool {
+    let is_from_nats = |it: &Standing| matches!(it.past, Past::Nats(_));
+    let is_other =
+        |it: &Standing| it.known_history().is_some() || it.last.is_some() || !is_from_nats(it) && it.end > 0;
+    all.iter().any(is_from_nats) && !all.iter().any(is_other)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::formats::types::History;
+    use crate::raft::formats::types::{History, Id};
     use crate::replication::replica_file::ReplicaFile;
 
     #[test]
@@ -147,13 +140,14 @@ mod tests {
             let file = serde_json::json!({ "log_id": 1, "leader": { "epoch": epoch, "instance": 1 } });
             let file: ReplicaFile = serde_json::from_value(file).expect("valid");
             let rank = file.nats_rank().expect("it has had a leader").ending_at(committed);
-            Standing { replica, past: Past::Nats(rank), committed, ..Standing::default() }
+            Standing { replica, past: Past::Nats(rank), committed, end: committed, ..Standing::default() }
         };
         let ranked = replica(1, 7, 100);
-        let step_beside =
-            |unranked_end| decide(&Key::REGISTRY, &ranked, &[replica(2, 0, unranked_end)], census);
+        let step_beside = |unranked_end| {
+            decide(&Key::new("orders", 1), &[ranked.clone(), replica(2, 0, unranked_end)], census)
+        };
         assert_eq!(step_beside(100), Step::Alone);
-        assert_eq!(step_beside(101), Step::Undecidable);
+        assert!(matches!(step_beside(101), Step::Undecidable(_)));
     }
 
     #[test]
@@ -166,8 +160,16 @@ mod tests {
             expects_events: false,
             waited: Duration::ZERO,
         };
-        let replica = |replica, past, committed| Standing { replica, past, committed, ..Standing::default() };
-        let step = |own: &Standing, others: &[Standing], census| decide(&Key::REGISTRY, own, others, census);
+        let replica = |replica, past, committed| Standing {
+            replica,
+            past,
+            committed,
+            end: committed,
+            ..Standing::default()
+        };
+        let step = |own: &Standing, others: &[Standing], census| {
+            decide(&Key::LIST, &[std::slice::from_ref(own), others].concat(), census)
+        };
         let blank = replica(1, Past::Nothing, 0);
         let local = replica(2, Past::Local, 0);
         let others = [replica(3, Past::Nothing, 0)];
@@ -188,5 +190,50 @@ mod tests {
         assert_eq!(step(&replica(4, past, 9), &others, census), Step::LacksResponses(1));
         assert_eq!(step(&replica(4, past, 9), &[blank.clone(), replica(5, past, 8)], census), Step::Alone);
         assert_eq!(step(&replica(4, past, 9), &[blank, replica(5, past, 10)], census), Step::Wait);
+    }
+
+    #[test]
+    fn the_best_survivor_has_every_committed_event_and_then_the_latest_log() {
+        let history = Some(History::begin(1, 0));
+        let logged = |replica, term, end| Standing {
+            replica,
+            history,
+            last: Some(Id { term, leader: 1, index: 9 }),
+            end,
+            ..Standing::default()
+        };
+        let restored = |committed| Standing {
+            replica: 3,
+            past: history.map_or(Past::Nothing, Past::Raft),
+            committed,
+            end: committed,
+            ..Standing::default()
+        };
+        let chosen = |committed| {
+            best(&Key::LIST, &[logged(1, 1, 50), logged(2, 2, 40), restored(committed)]).map(|it| it.replica)
+        };
+        assert_eq!([40, 45, 60].map(chosen), [Some(2), Some(1), Some(3)]);
+    }
+
+    #[test]
+    fn a_longer_replica_without_a_checkpoint_wins_in_the_first_generation_and_is_named_in_later_ones() {
+        let choose = |generation, forgetful_end| {
+            let intact = Standing {
+                replica: 1,
+                history: Some(History::begin(1, generation)),
+                last: Some(Id { term: 1, leader: 1, index: 9 }),
+                committed: 10,
+                end: 10,
+                ..Standing::default()
+            };
+            let forgetful =
+                Standing { replica: 2, committed: forgetful_end, end: forgetful_end, ..Standing::default() };
+            let all = [intact, forgetful];
+            let best = best(&Key::LIST, &all).expect("there are two");
+            (best.replica, check_best(&Key::new("orders", 1), &all, best, 2).is_ok())
+        };
+        assert_eq!([choose(0, 10), choose(1, 10)], [(1, true); 2]);
+        assert_eq!(choose(0, 50), (2, true));
+        assert_eq!(choose(1, 50), (1, false));
     }
 }

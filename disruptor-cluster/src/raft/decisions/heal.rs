@@ -1,87 +1,22 @@
-//! What a damaged replica needs, and whether the others can do without its vote.
-//!
-//! A `History` is the id of a Raft log, and not a list of events. Replicas with different histories never
-//! exchange votes or entries. A `Standing` is what a replica reports about itself.
+//! Which gap a damaged replica must fill, and whether the others can do without its vote.
 
 use std::ops::Range;
 
 use disruptor_engine::replica::Batch;
 use disruptor_engine::{Event, Sequence};
 
-use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Standing;
-use crate::raft::formats::types::History;
-use crate::replication::repair::Part;
+use crate::raft::formats::types::{Applied, History};
 
-/// The gap in a journal.
-pub(crate) struct Lost {
-    pub(crate) events: Range<Sequence>,
-    /// Whether nothing intact follows the gap.
-    pub(crate) is_at_end: bool,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Need {
-    /// No repair, because the disk has failed only for a while.
-    Nothing,
-    /// Cut the journal off at its gap. Raft's log then brings the events back.
-    Cut,
-    /// Fill the gap with another replica's events or dead letters, up to this sequence.
-    Patch(Sequence),
-    /// Copy the files of the consumer with this name from another replica.
-    Files(String),
-    /// No copy can repair the part. The replica must give up the damaged data, and its vote until it has
-    /// caught up.
-    LastResort,
-}
-
-/// Returns what would repair a damaged part.
-///
-/// `lost` is `None` if the part has no journal, or its journal has no gap.
-pub(crate) fn decide(part: &Part, lost: Option<Lost>, checkpoint: &Checkpoint) -> Need {
-    match (part, lost) {
-        (Part::Consumer(name), _) => Need::Files(name.clone()),
-        (Part::Timers, _) => Need::LastResort,
-        (Part::Events, Some(lost)) => need_for_events(&lost, checkpoint),
-        (Part::DeadLetters, Some(lost)) => need_for_dead_letters(&lost),
-        (Part::Events | Part::DeadLetters, None) => Need::Nothing,
+/// Returns the sequence up to which other replicas must fill a gap in the events. Returns `None` if Raft's
+/// log still has the `lost` events, and all later ones. `is_at_end` says that nothing intact follows the gap.
+pub(crate) fn fill_end(lost: Range<Sequence>, is_at_end: bool, checkpoint: &Applied) -> Option<Sequence> {
+    // Before the first entry is applied, the events may date from before the log.
+    if checkpoint.last.is_none() {
+        return Some(lost.end);
     }
-}
-
-/// Returns what would repair a gap in the journal of events:
-///
-/// - `Cut` ends the journal at the gap. Raft's log then brings the lost events back.
-/// - `Patch(end)` fills the gap up to `end` from another replica.
-fn need_for_events(lost: &Lost, checkpoint: &Checkpoint) -> Need {
-    // If no log entry was applied yet, the stream's events may never have been in Raft's log. For example,
-    // they may date from before the stream was replicated. So don't cut.
-    if checkpoint.applied.last.is_none() {
-        return Need::Patch(lost.events.end);
-    }
-    // Raft's log can bring back the events from this sequence on. Earlier ones must come from a journal.
-    let log_start = checkpoint.applied.next;
-    if lost.events.start >= log_start {
-        Need::Cut
-    } else if lost.is_at_end {
-        // Nothing intact follows the gap, so events after `lost.events` might be lost too. Fill the journal
-        // up to where the log takes over.
-        Need::Patch(log_start)
-    } else {
-        Need::Patch(lost.events.end)
-    }
-}
-
-/// Returns what would repair a gap in the journal of dead letters.
-fn need_for_dead_letters(lost: &Lost) -> Need {
-    // In this journal, the "events" are the letters.
-    let lost_letters = &lost.events;
-    let has_lost_last_letters = lost.is_at_end && !lost_letters.is_empty();
-    if has_lost_last_letters {
-        // Each replica numbers its own letters, so a patch must come from a replica with the same numbers.
-        // Finding one takes a comparison of the letter after the gap. Here there is no such letter.
-        return Need::LastResort;
-    }
-    Need::Patch(lost_letters.end)
+    // The journal may have lost more than it can tell, so fill it up to where the log takes over.
+    (lost.start < checkpoint.next).then_some(if is_at_end { checkpoint.next } else { lost.end })
 }
 
 /// Whether the `others` can go on without a damaged replica, so that it may give up its data and its vote.
@@ -131,20 +66,16 @@ pub(crate) fn is_same_letter(own: &Batch, theirs: &Batch, number: Sequence) -> b
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::formats::types::{Applied, Id};
+    use crate::raft::formats::types::Id;
 
     #[test]
     fn only_events_that_the_log_still_has_are_cut_off_without_another_copy() {
-        let last = Some(Id { term: 1, leader: 1, index: 5 });
         let applied =
-            Checkpoint { applied: Applied { last, next: 10, ..Applied::default() }, ..Checkpoint::default() };
-        let need = |events, is_at_end, checkpoint| {
-            decide(&Part::Events, Some(Lost { events, is_at_end }), checkpoint)
-        };
-        assert_eq!(need(10..12, true, &applied), Need::Cut);
-        assert_eq!(need(9..9, true, &applied), Need::Patch(10));
-        assert_eq!(need(3..5, false, &applied), Need::Patch(5));
-        assert_eq!(need(10..12, true, &Checkpoint::default()), Need::Patch(12));
+            Applied { last: Some(Id { term: 1, leader: 1, index: 5 }), next: 10, ..Applied::default() };
+        assert_eq!(fill_end(10..12, true, &applied), None);
+        assert_eq!(fill_end(9..9, true, &applied), Some(10));
+        assert_eq!(fill_end(3..5, false, &applied), Some(5));
+        assert_eq!(fill_end(10..12, true, &Applied::default()), Some(12));
     }
 
     #[test]

@@ -16,7 +16,6 @@ use crate::raft::formats::message::Standing;
 /// How a node makes its replica authoritative.
 #[doc(hidden)]
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Resolution {
     /// Nothing conflicts, so it only has to lead.
     Promote,

@@ -48,8 +48,7 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
             "`{name}` belongs to another cluster with the same name; stop the servers whose data you don't want, \
              and move their data directories away, or give one cluster another `server.cluster.name`"
         )
-    } else if *key == Key::REGISTRY {
-        // The registry holds the cluster's list of pipelines, and not a pipeline's events.
+    } else if *key == Key::LIST {
         format!("`{name}` was recovered separately; run `disruptor cluster recover` again")
     } else {
         format!(
@@ -95,8 +94,7 @@ mod tests {
             has_applied: true,
             ..Standing::default()
         };
-        let stops =
-            |own, other| find_rival(&Key::REGISTRY, &side(1, 1, 1, own), &[other]).map(|it| it.prevails);
+        let stops = |own, other| find_rival(&Key::LIST, &side(1, 1, 1, own), &[other]).map(|it| it.prevails);
         assert_eq!([stops(1, side(2, 0, 2, 3)), stops(1, side(1, 1, 2, 1))], [Some(true); 2]);
         assert_eq!([stops(3, side(2, 0, 2, 1)), stops(3, side(2, 0, 2, 3))], [Some(false); 2]);
         assert_eq!([stops(1, side(1, 1, 1, 3)), stops(1, side(1, 0, 2, 3))], [None; 2]);

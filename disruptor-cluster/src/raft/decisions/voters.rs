@@ -1,13 +1,7 @@
 //! Which replicas a leader makes voters. openraft carries each change out, by joint consensus.
 //!
-//! A *group* is the replicas of one pipeline, or those of the cluster's list of pipelines. Its *members* are
-//! voters and *learners*, which get the entries but don't vote. A member is *present* if it leads or follows
-//! the leader now, and otherwise *absent*. It is *gone* once it has been absent for `MAX_ABSENCE`.
-//!
-//! A cluster keeps its size: an absent server loses its vote only if the number of voters is even, as it is
-//! once a new server has joined in its place. The others then survive as many failures without it, as three
-//! voters do in place of four. So any majority of the servers still works. The group of the list decides
-//! this, and the pipelines' groups follow it.
+//! Only an operator changes the set of servers: by starting one, or with `cluster leave` or `cluster remove`.
+//! The list's voters are that set, and each pipeline's group follows it. Silence costs no server its vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,15 +31,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) present: &'a BTreeMap<ReplicaId, Present>,
     /// The members that have been absent for [`MAX_ABSENCE`].
     pub(crate) gone: BTreeSet<ReplicaId>,
-    pub(crate) role: GroupRole<'a>,
-}
-
-#[derive(Clone, Copy)]
-pub(crate) enum GroupRole<'a> {
-    List,
-    /// A pipeline's group. This holds the members of the list's group, or `None` while those are changing or
-    /// the list isn't open.
-    Pipeline(Option<&'a Members>),
+    /// For a pipeline's group, the members of the list's group, unless those are changing or unknown.
+    pub(crate) list: Option<&'a Members>,
 }
 
 impl Member {
@@ -101,8 +88,7 @@ impl Facts<'_> {
         let asks_to_leave = |id: &ReplicaId| self.present.get(id).is_some_and(|it| it.leaves);
         let mut wanted = voters.clone();
         wanted.retain(|id| !asks_to_leave(id));
-        // Whether an absent voter may go depends on the number of voters. So promote first: a single change
-        // can then replace an absent server with a new one.
+        // Promote first, so that a single change can replace a removed server with a new one.
         self.promote_one_learner(&mut wanted);
         self.remove_absent(&mut wanted);
         assert!(wanted.difference(voters).count() <= 1, "a change adds at most one voter");
@@ -133,32 +119,13 @@ impl Facts<'_> {
 
     /// Promotes at most one learner, by adding it to `voters`.
     fn promote_one_learner(&self, voters: &mut BTreeSet<ReplicaId>) {
-        let Some((id, learner)) = self.staying().find(|(_, it)| self.may_promote(it, voters)) else { return };
+        // No server may have two votes, or its loss would count twice.
+        let may_promote = |it: &Present| it.may_vote && !self.has_present_voter_on(&it.member, voters);
+        let Some((id, learner)) = self.staying().find(|(_, it)| may_promote(it)) else { return };
         // A server that has lost its data returns as a replica with a new id. Remove the absent voter that
         // the server had before, if any, so that the server has only one vote.
         voters.retain(|voter| !self.members.all[voter].is_same_server(&learner.member));
         voters.insert(id);
-    }
-
-    /// Whether this replica may be added to `voters` now.
-    fn may_promote(&self, replica: &Present, voters: &BTreeSet<ReplicaId>) -> bool {
-        if !replica.may_vote {
-            return false;
-        }
-        let server = &replica.member;
-        // No server may have two votes, or its loss would count twice. This also rules out a replica that is
-        // a voter already.
-        if self.has_present_voter_on(server, voters) {
-            return false;
-        }
-        let replaces_absent_voter = voters.iter().any(|voter| self.members.all[voter].is_same_server(server));
-        if replaces_absent_voter {
-            // The number of voters stays the same.
-            return true;
-        }
-        // The group that replicates the list of pipelines drops an absent server only while its number of
-        // voters is even. If such a removal is pending, another voter would make the number odd and block it.
-        !self.has_absent_voter_to_remove(voters)
     }
 
     /// Whether one of `voters` is present, and runs on this server.
@@ -166,46 +133,19 @@ impl Facts<'_> {
         voters.iter().filter_map(|id| self.present.get(id)).any(|voter| voter.member.is_same_server(server))
     }
 
-    /// Whether one of `voters` is absent, and will be removed unless it returns, because the group can spare
-    /// a voter.
-    fn has_absent_voter_to_remove(&self, voters: &BTreeSet<ReplicaId>) -> bool {
-        self.has_spare_voter(voters) && voters.iter().any(|id| !self.present.contains_key(id))
-    }
-
-    /// Removes the voters that have long been absent, where that is allowed.
+    /// Removes the absent voters whose servers the list has removed, or that have another voter.
     fn remove_absent(&self, voters: &mut BTreeSet<ReplicaId>) {
         for id in &self.gone {
-            if self.may_remove_absent(&self.members.all[id], voters) {
+            let server = &self.members.all[id];
+            // A pipeline keeps three voters until a replacement has caught up, unless the list has fewer.
+            let is_removed = self.list.is_some_and(|list| {
+                !list.has_voter_on(server) && voters.len() > MIN_VOTERS.min(list.voting().count())
+            });
+            // A log of dd7a798a may give a server two voters.
+            if is_removed || self.has_present_voter_on(server, voters) {
                 voters.remove(id);
             }
         }
-    }
-
-    /// Whether the absent voter on this server may be removed from `voters`.
-    fn may_remove_absent(&self, server: &Member, voters: &BTreeSet<ReplicaId>) -> bool {
-        // A log of dd7a798a may give a server two voters. If the other one is present, the absent one can go.
-        if self.has_present_voter_on(server, voters) {
-            return true;
-        }
-        match self.role {
-            // This group replicates the cluster's list of pipelines, and decides for all other groups.
-            GroupRole::List => self.has_spare_voter(voters),
-            // The list's group is changing its members, or isn't open on this node, so wait.
-            GroupRole::Pipeline(None) => false,
-            // A pipeline's group drops a server only after the list's group has dropped that server.
-            GroupRole::Pipeline(Some(list)) => {
-                let is_dropped_by_list = !list.has_voter_on(server);
-                // Keep at least three voters, or as many as the list has if that is fewer.
-                let fewest_voters = MIN_VOTERS.min(list.voting().count());
-                is_dropped_by_list && voters.len() > fewest_voters
-            }
-        }
-    }
-
-    /// Whether this group replicates the list of pipelines, and has a spare voter. With an even number of
-    /// voters above three, one is spare: three voters survive as many failures as four do.
-    fn has_spare_voter(&self, voters: &BTreeSet<ReplicaId>) -> bool {
-        matches!(self.role, GroupRole::List) && voters.len() > MIN_VOTERS && voters.len().is_multiple_of(2)
     }
 }
 
@@ -220,7 +160,7 @@ mod tests {
     /// Each letter is a replica of the server with that name, and its position is its id. The voters in
     /// `absent` are gone, and the learners have caught up. Returns the ids of the voters once nothing changes
     /// any more.
-    fn settle(role: GroupRole<'_>, voters: &str, learners: &str, absent: &[u64]) -> Vec<u64> {
+    fn settle(list: Option<&Members>, voters: &str, learners: &str, absent: &[u64]) -> Vec<u64> {
         let all: BTreeMap<_, _> = (0..).zip(voters.chars().chain(learners.chars()).map(member)).collect();
         let mut members = Members { voters: vec![(0..voters.len() as u64).collect()], all };
         let mut present = BTreeMap::new();
@@ -229,7 +169,7 @@ mod tests {
         }
         loop {
             let gone = absent.iter().copied().collect();
-            match (Facts { members: &members, present: &present, gone, role }).plan() {
+            match (Facts { members: &members, present: &present, gone, list }).plan() {
                 Some(ChangeMembers::ReplaceAllVoters(voters)) => members.voters = vec![voters],
                 _ => return members.voters[0].iter().copied().collect(),
             }
@@ -237,27 +177,23 @@ mod tests {
     }
 
     #[test]
-    fn an_absent_server_loses_its_vote_only_to_a_new_one_or_in_an_even_cluster() {
-        let list = GroupRole::List;
-        assert_eq!(settle(list, "abcde", "", &[3, 4]), [0, 1, 2, 3, 4]);
-        assert_eq!(settle(list, "abcde", "f", &[3, 4]), [0, 1, 2, 4, 5]);
-        assert_eq!(settle(list, "abcde", "fg", &[3, 4]), [0, 1, 2, 5, 6]);
-        assert_eq!(settle(list, "abc", "d", &[2]), [0, 1, 3]);
-        assert_eq!(settle(list, "abcd", "", &[3]), [0, 1, 2]);
-        assert_eq!(settle(list, "abcd", "e", &[3]), [0, 1, 2, 4]);
+    fn an_absent_server_keeps_its_vote_in_the_list() {
+        assert_eq!(settle(None, "abcde", "", &[3, 4]), [0, 1, 2, 3, 4]);
+        assert_eq!(settle(None, "abcde", "fg", &[3, 4]), [0, 1, 2, 3, 4, 5, 6]);
+        assert_eq!(settle(None, "abc", "d", &[2]), [0, 1, 2, 3]);
+        assert_eq!(settle(None, "abcd", "", &[3]), [0, 1, 2, 3]);
     }
 
     #[test]
     fn a_server_never_has_two_votes() {
-        assert_eq!(settle(GroupRole::List, "abc", "c", &[]), [0, 1, 2]);
-        assert_eq!(settle(GroupRole::List, "abc", "c", &[2]), [0, 1, 3]);
+        assert_eq!(settle(None, "abc", "c", &[]), [0, 1, 2]);
+        assert_eq!(settle(None, "abc", "c", &[2]), [0, 1, 3]);
     }
 
     #[test]
     fn a_pipeline_drops_only_the_absent_voters_that_the_list_has_dropped() {
         let list = |names: &str| Members::of_voters((0..).zip(names.chars().map(member)).collect());
-        let voters =
-            |list: Members, voters, absent| settle(GroupRole::Pipeline(Some(&list)), voters, "", absent);
+        let voters = |list: Members, voters, absent| settle(Some(&list), voters, "", absent);
         assert_eq!(voters(list("abcde"), "abcd", &[3]), [0, 1, 2, 3]);
         assert_eq!(voters(list("abc"), "abcde", &[3, 4]), [0, 1, 2]);
         assert_eq!(voters(list("abd"), "abc", &[2]), [0, 1, 2], "`d` hasn't caught up yet");
@@ -270,8 +206,7 @@ mod tests {
             let present =
                 |id: &u64| Present { member: members.all[id].clone(), may_vote: true, leaves: *id == 2 };
             let present = ids.iter().map(|id| (*id, present(id))).collect();
-            Facts { members: &members, present: &present, gone: BTreeSet::new(), role: GroupRole::List }
-                .plan()
+            Facts { members: &members, present: &present, gone: BTreeSet::new(), list: None }.plan()
         };
         assert_eq!(change(&[1, 2]), None);
         assert_eq!(change(&[1, 2, 3]), Some(ChangeMembers::ReplaceAllVoters([1, 3].into())));

@@ -212,8 +212,8 @@ impl Standing {
     /// Whether the stream has contents that a new Raft log must begin with.
     pub(crate) fn has_contents(&self) -> bool {
         // `past` says where the contents come from. It is `Nothing` for a new stream, but also for a replica
-        // that has lost its checkpoint and still has its events. So check `committed` too.
-        self.past != Past::Nothing || self.committed > 0
+        // that has lost its checkpoint and still has its events. So check `end` too.
+        self.past != Past::Nothing || self.end > 0
     }
 }
 

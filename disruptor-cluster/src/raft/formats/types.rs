@@ -46,7 +46,7 @@ pub(crate) struct Key {
 
 impl Key {
     /// The group of the list of pipelines.
-    pub(crate) const REGISTRY: Self = Self { name: String::new(), id: 0 };
+    pub(crate) const LIST: Self = Self { name: String::new(), id: 0 };
 
     pub(crate) fn new(name: &str, id: u64) -> Self {
         Self { name: name.to_owned(), id }
@@ -62,11 +62,7 @@ impl Key {
 
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if *self == Self::REGISTRY {
-            f.write_str("the list of pipelines")
-        } else {
-            write!(f, "`{}`", self.name)
-        }
+        if *self == Self::LIST { f.write_str("the list of pipelines") } else { write!(f, "`{}`", self.name) }
     }
 }
 

@@ -17,7 +17,7 @@ use super::reads::{Reads, Turn};
 use super::recovery::{Recovered, RecoveryPlan};
 use crate::Error;
 use crate::blocking::outside_runtime;
-use crate::listing::{List, Listing, Slot};
+use crate::listing::{List, Listing};
 use crate::raft::decisions::resolution::Resolution;
 use crate::raft::formats::message::{Reply, Request};
 use crate::raft::formats::types::Key;
@@ -180,63 +180,42 @@ impl Cluster {
         self.node().cluster_id().is_some() && !self.block_on(endpoint.is_connected_to(address))
     }
 
-    /// Brings this node's copy of the list of pipelines up to date. `action` completes "cannot …" in the
-    /// error.
-    pub fn refresh_list(&self, action: &'static str) -> Result<(), Error> {
-        self.block_on(self.node().refresh_list()).map_err(unavailable(action))
+    /// Reads the list of pipelines. `action` completes "cannot …" in the error.
+    pub fn list(&self, action: &'static str) -> Result<Arc<List>, Error> {
+        self.block_on(self.node().read_list()).map_err(unavailable(action))
     }
 
-    /// Reads the whole list of pipelines, or just the entry for the name in `only`.
-    pub fn list(&self, only: Option<&str>) -> Result<List, Error> {
-        self.block_on(self.node().list(only)).map_err(unavailable("read the list of pipelines"))
+    /// Whether an operator has ever recovered the list. Also true while this node can't tell.
+    pub fn was_list_recovered(&self) -> bool {
+        let history = self.node().replica(&Key::LIST).ok().and_then(|it| it.history());
+        history.is_none_or(|it| it.generation > 0)
     }
 
-    /// Records that this node has brought its own stored copy of the pipelines into line with `list`. The
-    /// list is then not [authoritative](List::is_authoritative) until the next recovery.
-    pub fn note_reconciled(&self, list: &List) {
-        self.node().note_reconciled(list.generation);
-    }
-
-    /// Stores `listing` under `name` in the list of pipelines, as a compare-and-swap. `slot` is the name's
-    /// entry as the caller has read it. Returns false, and does nothing, if that entry has changed since.
-    /// After an error, the listing may still have been stored.
-    pub fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> Result<bool, Error> {
-        self.block_on(self.node().put_listing(name, listing, slot))
+    /// Stores `listing` under `name`. Returns false, and does nothing, if the name's entry has changed since
+    /// the list was `read`. After an error, the listing may still have been stored.
+    pub fn put_listing(&self, name: &str, listing: &Listing, read: &List) -> Result<bool, Error> {
+        self.block_on(self.node().put_listing(name, listing, read))
             .map_err(unavailable("declare the pipeline"))
     }
 
-    /// Deletes the pipeline with this id on all nodes. A pipeline with the same name but another id is kept.
-    /// After an error, repeating the call completes the deletion.
-    pub fn put_tombstone(&self, name: &str, id: u64) -> Result<(), Error> {
-        self.block_on(self.node().put_tombstone(name, id)).map_err(unavailable("delete the pipeline"))
+    /// Deletes the pipeline with this id from the list. A pipeline with the same name but another id is kept.
+    pub fn delete_listing(&self, name: &str, id: u64) -> Result<(), Error> {
+        self.block_on(self.node().delete_listing(name, id)).map_err(unavailable("delete the pipeline"))
     }
 
-    /// Waits up to `limit` for the list to change. Returns whether it has changed since the last call.
-    pub fn wait_for_list(&self, limit: Duration) -> bool {
-        self.block_on(async { timeout(limit, self.node().wait_for_list_change()).await.is_ok() })
+    /// Returns how many edits this node's replica of the list has, as soon as that is more than `seen`, or
+    /// after `limit`.
+    pub fn wait_for_list(&self, seen: Sequence, limit: Duration) -> Sequence {
+        self.block_on(async { drop(timeout(limit, self.node().wait_for_edits(seen + 1)).await) });
+        self.node().list_end()
     }
 
     /// Returns the problems that an operator must fix.
     pub fn warnings(&self) -> Vec<String> {
-        let mut warnings = Vec::new();
-        // The group `REGISTRY` replicates the list of pipelines. Warn if another node has a conflicting Raft
-        // log for that group, a `rival`.
-        let rival = match self.node().replica(&Key::REGISTRY) {
-            Ok(list) => lock(&list.rival).clone(),
-            Err(_) => None,
-        };
-        if let Some(rival) = rival {
-            warnings.push(rival.alert);
-        }
-        // Warn if other nodes can't connect to this one.
-        if let Some(obstacle) = self.node().endpoint.world.obstacle() {
-            warnings.push(obstacle);
-        }
-        // Warn if two nodes have the same name.
-        warnings.extend(self.node().describe_namesakes());
-        // Warn about each peer that has another protocol or cluster, or whose host name doesn't resolve.
-        warnings.extend(self.node().endpoint.peers.refusals());
-        warnings
+        let node = self.node();
+        let rival = node.replica(&Key::LIST).ok().and_then(|list| lock(&list.rival).clone());
+        let own = [rival.map(|it| it.alert), node.endpoint.world.obstacle(), node.describe_namesakes()];
+        own.into_iter().flatten().chain(node.endpoint.peers.refusals()).collect()
     }
 
     /// Returns the state of this node's replica of the list of pipelines, or `None` once it has left.
@@ -251,12 +230,7 @@ impl Cluster {
             // The replica checks its other files, such as its checkpoint, by itself in the background.
             list.scrub();
         }
-        self.node().registry.scrub()
-    }
-
-    /// Fails if this node is still joining, or if the list or a pipeline would have no majority without it.
-    pub fn check_leave(&self) -> Result<(), Error> {
-        self.block_on(self.node().check_leave()).map_err(unavailable("leave the cluster"))
+        self.node().list.scrub()
     }
 
     /// Marks this node as leaving, so that other nodes that want to leave don't count on its vote.

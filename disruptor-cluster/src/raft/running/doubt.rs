@@ -23,9 +23,8 @@ impl Node {
         let mut vouched_since = None;
         while identity.is_in_doubt() {
             sleep(POLL_INTERVAL).await;
-            // The registry is the replicated list of pipelines.
-            let Ok(registry) = self.replica(&Key::REGISTRY) else { continue };
-            let others = registry.survey().await;
+            let Ok(list) = self.replica(&Key::LIST) else { continue };
+            let others = list.survey().await;
             if has_leader_with_majority(&others) {
                 // The cluster works without this node, so give up voting. Votes belong to the disk's id, so
                 // a new id makes this node a non-voter in every Raft group.
@@ -37,7 +36,7 @@ impl Node {
             // remembers a later state of this disk.
             let connected = peers.all();
             let is_vouched = self.has_all_peers(&connected).await
-                && registry.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));
+                && list.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));
             if !is_vouched {
                 vouched_since = None;
                 continue;

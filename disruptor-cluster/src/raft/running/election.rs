@@ -188,7 +188,9 @@ impl<'a> Search<'a> {
                 // No replica that responds has a log, so the group has yet to be founded. `found` creates the
                 // group if that is up to this replica. The next survey shows whether the group exists.
                 let waited = self.electable_since.elapsed();
-                let founded = Box::pin(replica.found(self.node, own, others, waited)).await;
+                let founded =
+                    Box::pin(replica.found(self.node, [std::slice::from_ref(own), others].concat(), waited))
+                        .await;
                 StepResult::NoLeader { problem: founded.err().map(|error| error.to_string()) }
             }
             Step::Stuck => {

@@ -3,7 +3,7 @@
 //! A node announces that it leaves before it asks the others. So of two nodes that leave at once, at least
 //! one hears of the other, and doesn't count on its vote.
 //!
-//! Each replicated stream is a Raft *group*, and so is the list of pipelines (`Key::REGISTRY`). A *survey*
+//! Each replicated stream is a Raft *group*, and so is the list of pipelines (`Key::LIST`). A *survey*
 //! asks all connected nodes about their replicas of a group. A replica is *in doubt*, and doesn't vote, while
 //! its disk may be an outdated copy.
 
@@ -125,14 +125,14 @@ impl Node {
         checked
     }
 
-    /// Waits until this node has joined the Raft group `Key::REGISTRY`, which holds the list of pipelines.
+    /// Waits until this node has joined the Raft group `Key::LIST`, which holds the list of pipelines.
     /// Also returns if this node has left the cluster.
     async fn wait_until_joined(&self) {
         // When this node joins, any earlier replica of this server loses its vote. Once that has happened in
         // the list's group, each pipeline's group follows, so only the list's group is checked.
-        let has_joined = || self.replica(&Key::REGISTRY).is_ok_and(|list| list.has_joined());
+        let has_joined = || self.replica(&Key::LIST).is_ok_and(|list| list.has_joined());
         // `site` fails if this node has no replica of the list, not even a closed one.
-        let has_left = || self.site(&Key::REGISTRY).is_err();
+        let has_left = || self.site(&Key::LIST).is_err();
         while !has_left() && !has_joined() {
             sleep(POLL_INTERVAL).await;
         }

@@ -1,100 +1,155 @@
-//! Reads and edits the list of pipelines. Each call goes through the list's leader, so it is linearizable.
-//!
-//! The list is a replicated stream of *edits*, whose Raft group has the key `Key::REGISTRY`. Each node
-//! applies the edits in its replica to a `LocalCopy` in memory. A *call* is a request to the list's leader,
-//! and `Call::ReadIndex` only asks for the sequence after the last committed edit.
-//!
-//! A *listing* is a pipeline's id and definition. A *slot* is the list's entry for one name. A *tombstone*
-//! has the name and id of a deleted pipeline. A *founding* says how a Raft group begins, such as with which
-//! voters.
+//! The list of pipelines: a replicated stream of [`Edit`]s in JSON, which each node applies to a copy in
+//! memory. Reads and edits go through the list's leader, so they are linearizable.
 
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::{Sequence, lock};
-use tokio::sync::watch;
+use disruptor_engine::{Options, Scrub, Sequence, Start, Stream, lock};
+use tokio::time::{sleep, timeout};
 
 use super::node::Node;
-use super::registry::{LocalCopy, MAX_EDIT_BYTES};
 use super::replica::LEADER_TIMEOUT;
-use crate::listing::{List, Listing, Slot};
+use crate::listing::{List, Listing};
 use crate::raft::formats::edit::{Edit, Founding};
 use crate::raft::formats::message::Call;
 use crate::raft::formats::types::Key;
 use crate::raft::storage::wal::closed;
+use crate::replication::Host;
 
-/// How often a call looks whether this node's replica of the list has opened.
-const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// A definition has at most 2 MiB, and escaping it can make it several times as long.
+const MAX_EDIT_BYTES: usize = 16 << 20;
 
-/// Clones the list. With `only`, the clone has just the slot of that name, and all tombstones.
-fn clone_list(list: &List, only: Option<&str>) -> List {
-    let Some(name) = only else { return list.clone() };
-    let mut excerpt = List { tombstones: list.tombstones.clone(), ..List::default() };
-    if let Some(slot) = list.slots.get(name) {
-        excerpt.slots.insert(name.to_owned(), slot.clone());
+/// How often a wait looks whether this node's replica of the list has opened.
+const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The list's stream keeps nothing in memory, and is written even if the disk is nearly full.
+pub(super) fn options() -> Options {
+    Options::new().ring(256).window(0).id_window(0).max_event(MAX_EDIT_BYTES).leave_free(0)
+}
+
+/// The [`Host`] of this node's replica of the list.
+#[derive(Default)]
+pub(crate) struct ListHost {
+    stream: Mutex<Option<Stream>>,
+    /// Held while `update` has a handle of the stream.
+    updating: Mutex<()>,
+    copy: Mutex<Applied>,
+}
+
+/// What the edits below `next` amount to.
+#[derive(Default)]
+struct Applied {
+    next: Sequence,
+    list: Arc<List>,
+    foundings: BTreeMap<Key, Founding>,
+}
+
+impl Applied {
+    fn apply(&mut self, edit: Edit, sequence: Sequence) {
+        self.next = sequence + 1;
+        let list = Arc::make_mut(&mut self.list);
+        match edit {
+            Edit::Put { name, listing, revision } if revision == list.revision(&name) => {
+                list.put(name, listing, self.next as u64);
+            }
+            Edit::Put { .. } => {}
+            Edit::Delete { name, id } => list.delete(name, id, self.next as u64),
+            Edit::Found { group, founding } => _ = self.foundings.entry(group).or_insert(founding),
+        }
     }
-    excerpt
+}
+
+impl Host for Arc<ListHost> {
+    fn follow(&mut self, stream: Stream) {
+        *lock(&self.stream) = Some(stream);
+    }
+
+    fn lead(&mut self) {}
+
+    fn release(&mut self) {
+        let _updating = lock(&self.updating);
+        *lock(&self.stream) = None;
+        // The next stream may have other edits.
+        *lock(&self.copy) = Applied::default();
+    }
+}
+
+impl ListHost {
+    /// Applies the committed edits that the copy lacks, and returns whether the replica is open. This may
+    /// wait for the disk.
+    fn update(&self) -> io::Result<bool> {
+        let _updating = lock(&self.updating);
+        let next = lock(&self.copy).next;
+        let events = lock(&self.stream).as_ref().map(|stream| stream.consumer(Start::At(next)));
+        let Some(mut events) = events else { return Ok(false) };
+        while let Some(event) = events.try_next().map_err(io::Error::other)? {
+            let edit = serde_json::from_slice(event.payload()).map_err(|_| {
+                io::Error::other("a newer version has changed the list of pipelines, so upgrade this server")
+            })?;
+            lock(&self.copy).apply(edit, event.sequence);
+        }
+        Ok(true)
+    }
+
+    /// On the leader, appends an edit, waits for its commit, and returns the sequence after it.
+    pub(super) async fn publish(&self, edit: &[u8]) -> io::Result<Sequence> {
+        let mut publisher = lock(&self.stream).as_ref().ok_or_else(closed)?.publisher();
+        let receipt = publisher.try_publish(edit).map_err(io::Error::other)?;
+        Ok(receipt.committed().await.map_err(io::Error::other)? + 1)
+    }
+
+    pub(super) fn scrub(&self) -> Option<Scrub> {
+        lock(&self.stream).as_ref().map(Scrub::new)
+    }
 }
 
 impl Node {
-    /// Makes a call to the leader of the list of pipelines, which replies with a sequence. Returns what
-    /// `read` finds in this node's copy of the list, once that copy includes all edits below the sequence.
-    async fn call_and_read<T>(
-        &self,
-        call: impl Fn() -> Call,
-        read: impl Fn(&LocalCopy) -> T,
-    ) -> io::Result<T> {
-        let end = self.call_leader(&Key::REGISTRY, call).await?;
-        tokio::time::timeout(LEADER_TIMEOUT, self.read_list_copy(end, read))
-            .await
-            .map_err(|_| io::Error::other("this server's replica of the list is behind"))?
-    }
-
-    /// Waits until this node's copy of the list includes all edits below `end`, and runs `read` on it.
-    async fn read_list_copy<T>(&self, end: Sequence, read: impl Fn(&LocalCopy) -> T) -> io::Result<T> {
-        loop {
-            {
+    /// Calls the list's leader, and reads this node's copy once that has all edits up to the leader's reply.
+    async fn call_and_read<T>(&self, call: impl Fn() -> Call, read: impl Fn(&Applied) -> T) -> io::Result<T> {
+        let end = self.call_leader(&Key::LIST, call).await?;
+        let reading = async {
+            loop {
                 // Check and read under one lock, because the copy is emptied whenever the replica closes.
-                let copy = lock(&self.registry.copy);
-                if copy.next >= end {
+                if let copy = lock(&self.list.copy)
+                    && copy.next >= end
+                {
                     return Ok(read(&copy));
                 }
+                self.wait_for_edits(end).await;
+                self.update_list().await?;
             }
-            self.wait_for_list_edits(end).await;
-            self.update_list_copy().await?;
+        };
+        let behind = |_| io::Error::other("this server's replica of the list is behind");
+        timeout(LEADER_TIMEOUT, reading).await.map_err(behind)?
+    }
+
+    /// Waits until this node's replica of the list has all edits below `end`.
+    pub(super) async fn wait_for_edits(&self, end: Sequence) {
+        loop {
+            if let Ok(mut applied) = self.replica(&Key::LIST).map(|it| it.machine.applied_end.subscribe())
+                && applied.wait_for(|next| *next >= end).await.is_ok()
+            {
+                return;
+            }
+            sleep(OPEN_POLL_INTERVAL).await;
         }
     }
 
-    /// Waits until this node's replica of the list has all edits below `end`, or closes. If the replica isn't
-    /// open, this waits only for a moment.
-    async fn wait_for_list_edits(&self, end: Sequence) {
-        // The wait fails if the replica closes. That is ignored, because the caller checks again anyway.
-        match self.watch_list_end() {
-            Ok(mut replica_end) => drop(replica_end.wait_for(|next| *next >= end).await),
-            Err(_) => tokio::time::sleep(OPEN_POLL_INTERVAL).await,
-        }
+    /// Returns the sequence after the last edit in this node's replica of the list, or 0 while it is closed.
+    pub(super) fn list_end(&self) -> Sequence {
+        self.replica(&Key::LIST).map_or(0, |it| *it.machine.applied_end.borrow())
     }
 
-    /// Watches the sequence after the last edit in this node's replica of the list. Fails unless the replica
-    /// is open.
-    fn watch_list_end(&self) -> io::Result<watch::Receiver<Sequence>> {
-        self.replica(&Key::REGISTRY).map(|it| it.machine.applied_end.subscribe())
+    async fn update_list(&self) -> io::Result<bool> {
+        let list = Arc::clone(&self.list);
+        self.endpoint.world.unblock(move || list.update()).await
     }
 
-    /// Applies the committed edits to this node's copy of the list. Returns the sequence after the last
-    /// applied edit, or `None` if the replica is closed.
-    pub(super) async fn update_list_copy(&self) -> io::Result<Option<Sequence>> {
-        let registry = Arc::clone(&self.registry);
-        // The update may wait for the disk, so it runs as a blocking job.
-        self.endpoint.world.unblock(move || registry.update_copy()).await
-    }
-
-    /// Publishes an edit, and reads the list once it includes that edit.
-    async fn edit_and_read<T>(&self, edit: &Edit, read: impl Fn(&LocalCopy) -> T) -> io::Result<T> {
+    async fn edit_and_read<T>(&self, edit: &Edit, read: impl Fn(&Applied) -> T) -> io::Result<T> {
         let edit = bytes::Bytes::from(serde_json::to_vec(edit)?);
-        // Check the size before sending. The leader would refuse an oversized edit too, but only after the
-        // threads of both nodes have copied it.
+        // The leader would refuse it too, but only after the threads of both nodes have copied it.
         if edit.len() > MAX_EDIT_BYTES {
             return Err(io::Error::other(format!(
                 "its definition is stored as {} bytes, but the limit is {MAX_EDIT_BYTES}; make its examples \
@@ -105,128 +160,56 @@ impl Node {
         self.call_and_read(|| Call::Publish(edit.clone()), read).await
     }
 
-    /// Brings this node's list up to date.
-    pub(crate) async fn refresh_list(&self) -> io::Result<()> {
-        self.call_and_read(|| Call::ReadIndex, |_| ()).await
+    pub(crate) async fn read_list(&self) -> io::Result<Arc<List>> {
+        self.call_and_read(|| Call::ReadIndex, |copy| Arc::clone(&copy.list)).await
     }
 
-    /// Returns the cluster's id according to this node's list of pipelines, or `None` if the list doesn't
-    /// have the id yet. This needs no leader.
-    pub(crate) async fn listed_cluster_id(&self) -> io::Result<Option<u64>> {
-        // Ignore an error of the update, because the copy still has the edits before the unreadable one.
-        let is_closed = matches!(self.update_list_copy().await, Ok(None));
-        if is_closed {
-            return Err(io::Error::other("this server's replica of the list isn't open yet"));
-        }
-        // A founding records how a Raft group began. Each one has the cluster's id, and nothing else in the
-        // list does.
-        Ok(lock(&self.registry.copy).foundings.values().next().map(|founding| founding.history.cluster))
+    /// Returns whether the list has `listing` afterwards. It doesn't if the name has changed since `read`.
+    pub(super) async fn put_listing(&self, name: &str, listing: &Listing, read: &List) -> io::Result<bool> {
+        let edit =
+            Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: read.revision(name) };
+        // A retry may publish the edit twice, so look at the list, and not at whether this edit has counted.
+        self.edit_and_read(&edit, |copy| copy.list.get(name) == Some(listing)).await
     }
 
-    /// Returns the current list of pipelines. With `only`, the list has just the entry for that name, and the
-    /// records of all deleted pipelines.
-    pub(crate) async fn list(&self, only: Option<&str>) -> io::Result<List> {
-        let read = |copy: &LocalCopy| clone_list(&copy.list, only);
-        loop {
-            let generation_before = self.list_generation();
-            let mut list = self.call_and_read(|| Call::ReadIndex, read).await?;
-            // Each recovery of the list begins a new generation. If the generation has changed during the
-            // read, or is unknown, `list` could be of either generation. Then read again.
-            if let Some(generation) = generation_before
-                && self.list_generation() == Some(generation)
-            {
-                list.generation = generation;
-                // The application stores its own copy of the list. After a recovery, `list` overrides that
-                // copy, until the application has adopted the new generation and calls `note_reconciled`.
-                list.is_authoritative = generation > self.reconciled.generation();
-                return Ok(list);
-            }
-        }
-    }
-
-    /// Returns the generation of this node's replica of the list of pipelines, or `None` if the replica is
-    /// closed. Each recovery of the list begins a new generation.
-    fn list_generation(&self) -> Option<u64> {
-        let replica = self.replica(&Key::REGISTRY).ok()?;
-        // A `history` is the id of a Raft log, and includes the generation. A replica that has started over
-        // with an empty log has no history, but still has the list from its `past` log.
-        let history = replica.history().or(replica.past.history());
-        Some(history.map_or(0, |history| history.generation))
-    }
-
-    /// Records that the application has brought its own copy of the list of pipelines in line with this
-    /// generation of the replicated list. This waits for the disk.
-    pub(crate) fn note_reconciled(&self, generation: u64) {
-        // After an error, `list` keeps returning `is_authoritative`, so the application tries again.
-        if let Err(error) = self.reconciled.advance_to(generation) {
-            tracing::warn!(%error, "cannot store the generation of the list of pipelines");
-        }
-    }
-
-    /// Stores a pipeline's `listing` under `name`, and returns whether the list has that listing afterwards.
-    ///
-    /// `slot` is the list's entry for `name` as the caller has read it. If that entry has changed since, the
-    /// edit is ignored.
-    pub(crate) async fn put_listing(&self, name: &str, listing: &Listing, slot: &Slot) -> io::Result<bool> {
-        let edit = Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: slot.revision };
-        // A retry may publish the edit twice. The second edit is then ignored, although the first has
-        // succeeded. So look at the list, rather than at whether the edit was applied.
-        let has_listing = |list: &List| list.slots.get(name).and_then(Slot::listing) == Some(listing);
-        self.edit_and_read(&edit, |copy| has_listing(&copy.list)).await
-    }
-
-    /// Records that the pipeline with this name and id is deleted.
-    pub(crate) async fn put_tombstone(&self, name: &str, id: u64) -> io::Result<()> {
+    pub(super) async fn delete_listing(&self, name: &str, id: u64) -> io::Result<()> {
         self.edit_and_read(&Edit::Delete { name: name.to_owned(), id }, |_| ()).await
     }
 
-    /// Adds `founding`, which says how `group` begins, to the list of pipelines. If the list already has a
-    /// founding for `group`, that one stays. Returns the founding that the list has afterwards.
-    pub(crate) async fn record_founding(&self, group: &Key, founding: Founding) -> io::Result<Founding> {
+    pub(crate) async fn founding(&self, group: &Key) -> io::Result<Option<Founding>> {
+        self.call_and_read(|| Call::ReadIndex, |copy| copy.foundings.get(group).cloned()).await
+    }
+
+    /// Returns the founding that counts, which is another node's if that was recorded first.
+    pub(super) async fn record_founding(&self, group: &Key, founding: Founding) -> io::Result<Founding> {
         let edit = Edit::Found { group: group.clone(), founding };
         self.edit_and_read(&edit, |copy| copy.foundings.get(group).cloned()).await?.ok_or_else(closed)
     }
 
-    /// Asks the list's leader to remove the voter with this name. Returns false if the cluster has no such
-    /// voter.
+    /// Returns the cluster's id according to the foundings in this node's replica. This needs no leader.
+    pub(super) async fn listed_cluster_id(&self) -> io::Result<Option<u64>> {
+        // After an error, the copy still has the edits before the unreadable one.
+        if let Ok(false) = self.update_list().await {
+            return Err(io::Error::other("this server's replica of the list isn't open yet"));
+        }
+        Ok(lock(&self.list.copy).foundings.values().next().map(|founding| founding.history.cluster))
+    }
+
+    /// Returns this node's groups, except those of deleted pipelines. These can still be open, because the
+    /// application doesn't hear of a deletion while the list has no leader.
+    pub(super) async fn undeleted_groups(&self) -> Vec<Key> {
+        drop(self.update_list().await);
+        let list = Arc::clone(&lock(&self.list.copy).list);
+        lock(&self.sites).keys().filter(|key| !list.is_deleted(&key.name, key.id)).cloned().collect()
+    }
+
+    /// Asks the list's leader to remove the voter with this name. Returns false if there is no such voter.
     pub(crate) async fn remove_voter(&self, name: &str) -> io::Result<bool> {
-        // Catch up with the leader first, so that the check below doesn't use outdated voters.
-        self.refresh_list().await?;
-        if !self.replica(&Key::REGISTRY)?.members().voting().any(|(_, voter)| voter.name == name) {
+        // The read brings the voters up to date.
+        self.read_list().await?;
+        if !self.replica(&Key::LIST)?.members().voting().any(|(_, voter)| voter.name == name) {
             return Ok(false);
         }
-        self.call_leader(&Key::REGISTRY, || Call::Remove(name.to_owned())).await.map(|_| true)
-    }
-
-    /// Waits until the list has changed since the last call. If the list is closed or can't be read, this
-    /// never returns, so the caller needs a timeout.
-    pub(crate) async fn wait_for_list_change(&self) {
-        loop {
-            let copy_end = {
-                let mut copy = lock(&self.registry.copy);
-                if copy.has_changed {
-                    copy.has_changed = false;
-                    return;
-                }
-                copy.next
-            };
-            // Wait for the next edit, and apply it. Not every edit changes the list, so check again then.
-            let is_readable = self.advance_list_copy(copy_end).await;
-            if !is_readable {
-                break;
-            }
-        }
-        std::future::pending().await
-    }
-
-    /// Waits for an edit beyond the end of this node's copy of the list, and updates the copy. Returns false
-    /// if the list is closed or can't be read.
-    async fn advance_list_copy(&self, copy_end: Sequence) -> bool {
-        let Ok(mut replica_end) = self.watch_list_end() else { return false };
-        let has_new_edit = replica_end.wait_for(|end| *end > copy_end).await.is_ok();
-        if !has_new_edit {
-            return false;
-        }
-        matches!(self.update_list_copy().await, Ok(Some(new_end)) if new_end > copy_end)
+        self.call_leader(&Key::LIST, || Call::Remove(name.to_owned())).await.map(|_| true)
     }
 }

@@ -5,15 +5,16 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `turns`, `returns`, `registry` | the groups' timers, the leaders that restart, and the list's copy |
+//! | `turns`, `returns` | the groups' timers, and the leaders that restart |
 //! | `replica`, `node` | the state of one run of a replica, and what the groups share |
 //! | `proposals`, `lease` | what a leader proposes, and whether its stages may act |
 //! | `voters`, `rivals`, `watches` | how a leader changes the members, and looks after the other replicas |
 //! | `upkeep`, `catch_up`, `heal` | keeps the log short, finishes a copy, and repairs damaged files |
-//! | `resolve`, `recovery`, `doubt`, `leaving` | what follows a lost majority, a copied disk, or a leave |
+//! | `history`, `founding`, `recovery` | begins a history: for a new group, or after a lost majority |
+//! | `doubt`, `leaving` | what follows a copied disk, or a leave |
 //! | `respond`, `leader_calls`, `list` | responds to other nodes, calls leaders, and edits the list |
 //! | `reads` | confirms a leader for linearizable reads |
-//! | `following`, `founding`, `election` | watches a leader, begins a group, and searches for a leader |
+//! | `following`, `election` | watches a leader, and searches for one |
 //! | `group` | a replica's life, which starts the tasks above |
 //! | `start`, `cluster` | starts a node, and runs it on a thread of its own |
 
@@ -25,6 +26,7 @@ mod following;
 mod founding;
 mod group;
 mod heal;
+mod history;
 mod leader_calls;
 mod lease;
 mod leaving;
@@ -33,9 +35,7 @@ pub(super) mod node;
 mod proposals;
 pub(super) mod reads;
 pub(super) mod recovery;
-mod registry;
 mod replica;
-mod resolve;
 mod respond;
 mod returns;
 mod rivals;

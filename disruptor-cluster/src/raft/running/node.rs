@@ -1,9 +1,4 @@
 //! What the groups of a node share.
-//!
-//! A *node* is one server of the cluster. A *group* is the Raft group of one stream, and a `Key` names it.
-//! The *list of pipelines*, or *registry*, says which pipelines exist. It is replicated by a group of its
-//! own, `Key::REGISTRY`, whose events are edits of the list. A node is identified by its *disk*, which is the
-//! id of its data directory.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,13 +8,12 @@ use disruptor_engine::lock;
 use openraft::Config;
 use tokio::runtime::Handle;
 
-use super::registry::Registry;
+use super::list::ListHost;
 use super::replica::Replica;
 use super::returns::ReturningLeaders;
 use super::turns::Turns;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::settings::RaftSettings;
-use crate::raft::storage::reconciled::Reconciled;
 use crate::raft::storage::site::{Site, Storage};
 use crate::raft::storage::wal::OpenLogs;
 use crate::raft::transport::endpoint::Endpoint;
@@ -38,8 +32,7 @@ pub(crate) struct Node {
     pub(crate) replicas: Arc<Replicas>,
     /// Where each replica is stored, including the replicas that aren't open.
     pub(crate) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
-    pub(crate) registry: Arc<Registry>,
-    pub(crate) reconciled: Reconciled,
+    pub(super) list: Arc<ListHost>,
     pub(crate) relay: Mutex<Option<Relay>>,
 }
 
@@ -72,7 +65,7 @@ impl Replicas {
     fn may_be_member(&self, disk: DiskId) -> bool {
         // The cluster's members are those of the Raft group that replicates the list of pipelines. They are
         // unknown while this node's replica of the list is closed, or has no members yet.
-        let Some(list) = self.get(&Key::REGISTRY) else { return true };
+        let Some(list) = self.get(&Key::LIST) else { return true };
         let members = list.members().all;
         members.is_empty() || members.values().any(|member| member.disk == disk)
     }
@@ -92,7 +85,6 @@ impl Node {
         // address, and to keep dialling it.
         let may_be_member = Box::new(move |disk| open_replicas.may_be_member(disk));
         let endpoint = Endpoint::open(settings, Arc::clone(&world), runtime, may_be_member)?;
-        let reconciled = Reconciled::read(&endpoint.settings.directory);
         let open_logs = Arc::new(OpenLogs::within_limits_of_os());
         let storage = Storage { world, identity: Arc::clone(&endpoint.identity), open_logs };
         Ok(Self {
@@ -104,8 +96,7 @@ impl Node {
             leave_attempts: Mutex::default(),
             replicas,
             sites: Mutex::default(),
-            registry: Arc::default(),
-            reconciled,
+            list: Arc::default(),
             relay: Mutex::default(),
         })
     }
@@ -124,19 +115,6 @@ impl Node {
 
     /// Returns the id of the cluster, once this node has joined one.
     pub(crate) fn cluster_id(&self) -> Option<u64> {
-        // `history` returns the id of the registry's Raft log, which includes the cluster's id.
-        Some(self.replica(&Key::REGISTRY).ok()?.history()?.cluster)
-    }
-
-    /// Returns this node's Raft groups, except those of deleted pipelines.
-    pub(crate) async fn undeleted_groups(&self) -> Vec<Key> {
-        // Update this node's copy of the list of pipelines. If that fails, use the copy as it is.
-        drop(self.update_list_copy().await);
-        let mut groups: Vec<_> = lock(&self.sites).keys().cloned().collect();
-        let copy = lock(&self.registry.copy);
-        // A deleted pipeline's group can still be open, because the application doesn't hear of a deletion
-        // while the list has no leader.
-        groups.retain(|key| !copy.list.tombstones.contains(&(key.name.clone(), key.id)));
-        groups
+        Some(self.replica(&Key::LIST).ok()?.history()?.cluster)
     }
 }

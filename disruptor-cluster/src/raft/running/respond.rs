@@ -197,7 +197,7 @@ impl Replica {
             Call::ReadIndex => self.respond_to_read_index(node).await?,
             Call::Resolve => Box::pin(self.resolve(node)).await.map(|()| Reply::Done)?,
             // Appends an edit to the list of pipelines.
-            Call::Publish(event) => Reply::Sequence(Box::pin(node.registry.publish(&event)).await?),
+            Call::Publish(event) => Reply::Sequence(Box::pin(node.list.publish(&event)).await?),
             // A long poll: the leader replies once `follower` falls behind.
             Call::WatchLag(follower) => Box::pin(self.hold_lag_watch(follower)).await?,
             Call::Remove(name) => Box::pin(self.remove_voter(&name)).await?,
@@ -211,11 +211,11 @@ impl Replica {
         // Two simultaneous recoveries can begin two conflicting Raft logs. A `rival` is a replica with the
         // other log. If that log prevails, this replica takes no events, and refuses reads too.
         //
-        // The list of pipelines (`REGISTRY`) stays readable, so that the server can tell which pipelines are
+        // The list of pipelines (`LIST`) stays readable, so that the server can tell which pipelines are
         // affected.
         if let Some(rival) = self.rival(node)
             && rival.prevails
-            && self.key != Key::REGISTRY
+            && self.key != Key::LIST
         {
             return Err(io::Error::other(rival.alert));
         }

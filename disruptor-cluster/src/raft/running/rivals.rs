@@ -3,7 +3,7 @@
 //! A *history* is one Raft log of a group. A *rival* is a second history of the same group, as after two
 //! separate recoveries, or in another cluster with the same name. If the rival *prevails*, which depends on
 //! the number of voters on each side, this side must take no events. A *survey* asks every connected node for
-//! the state of its replica. `Key::REGISTRY` is the group that holds the list of pipelines.
+//! the state of its replica. `Key::LIST` is the group that holds the list of pipelines.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the rival of the list of pipelines, if that rival prevails. This node must then take no events.
 fn prevailing_rival_of_list(node: &Node) -> Option<Rival> {
-    let list = node.replica(&Key::REGISTRY).ok()?;
+    let list = node.replica(&Key::LIST).ok()?;
     lock(&list.rival).clone().filter(|it| it.prevails)
 }
 
@@ -37,7 +37,7 @@ impl Replica {
     /// Returns the rival that this replica's own surveys have found, if it leads a pipeline.
     fn rival_of_led_pipeline(&self) -> Option<Rival> {
         let found = lock(&self.rival).clone()?;
-        let leads_pipeline = self.key != Key::REGISTRY && self.leading().is_some();
+        let leads_pipeline = self.key != Key::LIST && self.leading().is_some();
         leads_pipeline.then_some(found)
     }
 
@@ -78,11 +78,7 @@ impl Replica {
     /// Returns the time between two surveys. It is fixed for the list of pipelines. For a pipeline, it grows
     /// with the node's number of Raft groups, to limit the node's wake-ups.
     fn survey_interval(&self) -> Duration {
-        if self.key == Key::REGISTRY {
-            SURVEY_INTERVAL
-        } else {
-            self.turns.idle_interval().max(SURVEY_INTERVAL)
-        }
+        if self.key == Key::LIST { SURVEY_INTERVAL } else { self.turns.idle_interval().max(SURVEY_INTERVAL) }
     }
 
     /// Asks the other nodes once about their replicas, and acts on the answers.

@@ -1,7 +1,4 @@
 //! Starts a node, and its groups.
-//!
-//! A *group* is one instance of Raft. Each replicated pipeline has one, and so has the cluster's list of
-//! pipelines, which is also called the *registry*.
 
 use std::io;
 use std::path::Path;
@@ -14,8 +11,8 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::group::Group;
+use super::list;
 use super::node::Node;
-use super::registry;
 use super::respond::respond;
 use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;
@@ -71,8 +68,8 @@ impl Node {
         // If the data directory has turned out to be a copy, decide whether this node keeps its votes.
         node.endpoint.spawn(Arc::clone(&node).settle_doubt());
         let directory = node.endpoint.settings.directory.join("list");
-        let host = Box::new(Arc::clone(&node.registry));
-        let list = node.replicate(Key::REGISTRY, &directory, registry::options(), host);
+        let host = Box::new(Arc::clone(&node.list));
+        let list = node.replicate(Key::LIST, &directory, list::options(), host);
         Ok((node, list))
     }
 

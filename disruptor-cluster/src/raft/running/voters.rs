@@ -1,8 +1,4 @@
 //! Has openraft change the members of a group, one [planned](Facts::plan) step at a time.
-//!
-//! Each replicated stream is a Raft *group*, and so is the list of pipelines, or *list* for short. A
-//! *learner* is a member without a vote. A *watcher* is the leader's record of a follower. A *survey* asks
-//! all connected servers about their replicas of the group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::node::Node;
 use super::replica::Replica;
-use crate::raft::decisions::voters::{Facts, GroupRole, MAX_ABSENCE, Present};
+use crate::raft::decisions::voters::{Facts, MAX_ABSENCE, Present};
 use crate::raft::formats::message::Reply;
 use crate::raft::formats::types::{Key, Member, Members, ReplicaId, next_index};
 use crate::raft::transport::watchers::Watcher;
@@ -61,17 +57,15 @@ impl Replica {
                 // This leader has removed itself, so openraft allows it no further change.
                 return;
             }
-            // The cluster's list of pipelines is a Raft group too. Each pipeline copies that group's voters.
-            let list_members = settled_list_members(&node);
-            let role = self.group_role(list_members.as_ref());
+            let list = settled_list_members(&node).filter(|_| self.key != Key::LIST);
 
             let committed = next_index(self.machine.log.state().committed);
             let goal = catch_up_goal(committed, committed_at_last_check.take());
             let has_caught_up = |id| log_ends.get(&id).is_some_and(|end| *end >= goal);
-            let present = self.present_replicas(&watchers.borrow_and_update(), role, has_caught_up);
+            let present = self.present_replicas(&watchers.borrow_and_update(), list.as_ref(), has_caught_up);
 
             let gone = self.gone_members(&members, leading_since);
-            let facts = Facts { members: &members, present: &present, gone, role };
+            let facts = Facts { members: &members, present: &present, gone, list: list.as_ref() };
             if let Some(change) = facts.plan() {
                 self.make_planned_change(change).await;
             } else if has_staying_learner(&members, &present) {
@@ -84,11 +78,6 @@ impl Replica {
                 let _ = timeout(self.time_to_next_check(&members, leading_since), watchers.changed()).await;
             }
         }
-    }
-
-    /// Returns whether this group is the list of pipelines, or a pipeline whose voters follow `list_members`.
-    fn group_role<'a>(&self, list_members: Option<&'a Members>) -> GroupRole<'a> {
-        if self.key == Key::REGISTRY { GroupRole::List } else { GroupRole::Pipeline(list_members) }
     }
 
     /// Returns the members that have been absent for `MAX_ABSENCE` since this leader began to lead.
@@ -128,19 +117,15 @@ impl Replica {
     fn present_replicas(
         &self,
         watchers: &BTreeMap<ReplicaId, Watcher>,
-        role: GroupRole<'_>,
+        list: Option<&Members>,
         has_caught_up: impl Fn(ReplicaId) -> bool,
     ) -> BTreeMap<ReplicaId, Present> {
         let own = Present { member: self.endpoint.member(), may_vote: true, leaves: false };
         let mut present = BTreeMap::from([(self.id, own)]);
         for (id, watcher) in watchers.iter().filter(|(_, it)| it.is_present()) {
-            // A server may vote in a pipeline's group only if it also votes in the group that stores the list
-            // of pipelines. `list` has that group's members, or is `None` while it is closed or its voters
-            // change.
-            let is_allowed_by_list = match role {
-                GroupRole::List => true,
-                GroupRole::Pipeline(list) => list.is_some_and(|list| list.has_voter_on(&watcher.member)),
-            };
+            // A server votes in a pipeline's group only once it votes in the list's.
+            let is_allowed_by_list =
+                self.key == Key::LIST || list.is_some_and(|it| it.has_voter_on(&watcher.member));
             // `is_complete` says that the application has all the data that it keeps beside the stream.
             let may_vote = watcher.report.is_complete && has_caught_up(*id) && is_allowed_by_list;
             present.insert(
@@ -255,7 +240,7 @@ impl Replica {
 /// Returns the committed members of the list of pipelines. Returns `None` if the list isn't open, or is
 /// changing its voters. A pipeline thus copies a change of voters only once the list has completed it.
 fn settled_list_members(node: &Node) -> Option<Members> {
-    let members = node.replica(&Key::REGISTRY).ok()?.committed_members();
+    let members = node.replica(&Key::LIST).ok()?.committed_members();
     // `voters` is a list of sets. During a change, it has both the old set and the new one.
     (members.voters.len() == 1).then_some(members)
 }

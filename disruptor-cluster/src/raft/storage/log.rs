@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
 use std::ops::{Bound, RangeBounds};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -53,6 +53,7 @@ pub(crate) struct Log(Arc<Shared>);
 struct Shared {
     state: Mutex<State>,
     wal: Mutex<Wal>,
+    raft_directory: PathBuf,
     world: Arc<dyn World>,
     stream: Arc<WriteAhead>,
     activity: Activity,
@@ -330,6 +331,7 @@ impl Log {
         let shared = Shared {
             state: Mutex::new(state),
             wal: Mutex::new(wal),
+            raft_directory: directory.parent().expect("a log is in Raft's directory").to_owned(),
             world,
             stream,
             activity: Activity::default(),
@@ -542,6 +544,17 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let events = |entry: &Entry| match &entry.payload {
+            EntryPayload::Normal(Change::Events(events)) if entry.log_id.index >= last.next_index() => {
+                Some(events.0.clone())
+            }
+            _ => None,
+        };
+        let batches: Vec<_> = self.state().entries().filter_map(events).collect();
+        if !batches.is_empty() {
+            let raft = self.0.raft_directory.clone();
+            self.0.world.unblock(move || super::dropped::keep(&raft, &batches)).await?;
+        }
         let truncate = |state: &mut State| {
             assert!(last.next_index() >= next_index(state.committed), "a committed entry is never removed");
             state.truncate(last.next_index());

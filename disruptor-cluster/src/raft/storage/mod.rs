@@ -4,8 +4,8 @@
 //! |---|---|
 //! | `file` | small files with a checksum |
 //! | `identity` | tells the node's disk from a copy of it |
-//! | `reconciled` | the last recovery of the list of pipelines that the node has caught up with |
 //! | `wal`, `log` | a group's log: a journal, and the entries since the checkpoint in memory |
+//! | `dropped` | keeps the events of entries that a leader replaces |
 //! | `machine` | applies entries to the stream, and stores checkpoints |
 //! | `history_mark` | keeps the history of a recovery, in case the checkpoint is damaged |
 //! | `catch_up` | reads the stream for a replica that is behind, and writes what that one has fetched |
@@ -16,12 +16,12 @@
 
 pub(super) mod catch_up;
 pub(super) mod damage;
+mod dropped;
 pub(super) mod file;
 mod history_mark;
 pub(super) mod identity;
 pub(super) mod log;
 pub(super) mod machine;
-pub(super) mod reconciled;
 pub(super) mod salvage;
 mod scrub;
 pub(super) mod site;

@@ -87,6 +87,9 @@ impl Site {
         let (first_needed_record, _) = checkpoint.log;
         // Unlock the checkpoint, so that writing the next one needn't wait while the log is read.
         drop(checkpoint_guard);
+        if let Ok(first) = machine.read(|source| source.first_stored()) {
+            super::dropped::expire(&self.raft_directory(), first)?;
+        }
         scrub_log(&machine.log, &log_directory, first_needed_record, report)
     }
 }

@@ -406,7 +406,7 @@ impl Servers {
             };
             let consumers: Vec<_> = all().map(consumer_of).collect();
             if acknowledged > before
-                && all().all(|it| is_whole(it) && votes(&key(), it) && votes(&Key::REGISTRY, it))
+                && all().all(|it| is_whole(it) && votes(&key(), it) && votes(&Key::LIST, it))
                 && consumers.iter().all(|it| *it == consumers[0])
             {
                 return;

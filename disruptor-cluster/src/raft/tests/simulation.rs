@@ -306,7 +306,7 @@ fn a_late_handover_gets_no_vote_from_the_follower_of_a_newer_leader() {
         let leader = servers.leader().expect("a server leads");
         let follower = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
         let node = &servers.running[follower].node;
-        let replica = node.replica(&Key::REGISTRY).expect("it has the list");
+        let replica = node.replica(&Key::LIST).expect("it has the list");
         let last = Some(Id { term: u64::MAX, leader: 0, index: 0 });
         let is_granted = async |term| {
             let vote = Ballot { term, leader: u64::MAX, is_won: false };
@@ -514,30 +514,6 @@ fn a_lost_server_does_not_undo_a_recovery_from_a_survivor_with_damaged_checkpoin
 }
 
 #[test]
-fn a_recovered_list_is_authoritative_only_for_a_lost_server_until_it_has_reconciled() {
-    simulate(0..1, async |servers| {
-        let list_on = async |servers: &Servers, name: &str| {
-            servers.running[name].node.list(None).await.expect("the list has a leader")
-        };
-        // Let the standbys get all acknowledged events.
-        servers.rest(Duration::from_secs(2)).await;
-        let lost = ["b", "c"].map(|name| (name, servers.crash(name)));
-        let lost_names = ["b", "c"].map(str::to_owned);
-        servers.running["a"].node.recover(Some(&lost_names[..])).await.expect("recovered");
-        for (name, image) in lost {
-            servers.start(name, &PEERS, image);
-        }
-        servers.heal().await;
-        assert!(!list_on(servers, "a").await.is_authoritative);
-
-        let list = list_on(servers, "b").await;
-        assert!(list.is_authoritative);
-        servers.running["b"].node.note_reconciled(list.generation);
-        assert!(!list_on(servers, "b").await.is_authoritative);
-    });
-}
-
-#[test]
 fn a_recovery_does_not_pass_over_a_survivor_that_has_not_started_its_replica() {
     simulate(0..1, async |servers| {
         let lost = servers.leader().expect("a server leads");
@@ -568,8 +544,7 @@ fn the_list_keeps_its_events_although_its_checkpoint_is_damaged_on_all_servers()
         }
         servers.heal().await;
         let node = &servers.running["a"].node;
-        node.refresh_list().await.expect("the list has a leader");
-        assert!(node.registry.founding(&key()).is_some());
+        assert!(node.founding(&key()).await.expect("the list has a leader").is_some());
         // A new replica follows only the streams of its list's cluster.
         servers.crash("a");
         let disk = servers.empty_disk();

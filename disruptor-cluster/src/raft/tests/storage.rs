@@ -258,9 +258,11 @@ async fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
     let journal = site.directory.join("journal");
     let damage = Error::Journal(JournalError::NoJournal { path: journal.clone() }).damage().expect("damage");
     fs::remove_dir_all(&journal).expect("removed");
-    assert!(site.diagnose(&damage).expect("diagnosed").gap.is_err(), "nothing is left");
+    let search =
+        || crate::replication::repair::find_gap(&journal, &damage).expect_err("it has no gap").kind();
+    assert_eq!(search(), std::io::ErrorKind::InvalidData, "nothing is left");
     obstruct(&journal);
-    assert!(site.diagnose(&damage).is_err(), "the journal may have events");
+    assert_ne!(search(), std::io::ErrorKind::InvalidData, "the journal may have events");
 }
 
 #[tokio::test(start_paused = true)]

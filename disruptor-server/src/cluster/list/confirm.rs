@@ -1,73 +1,67 @@
-//! Keeps a new leader from acting on an outdated definition.
+//! A definition takes effect as a note in its pipeline's own log.
 //!
-//! The list and each pipeline are replicated separately. So a server can be elected before it has applied an
-//! edit, although the edit was answered. It would then run a removed stage or input from its start, or remove
-//! events that the new definition keeps. None of that can be undone. So a new leader's stages, inputs and
-//! retention wait until a read of the list, made after the election, shows the leader's definition. Publishing
-//! doesn't wait. A later edit succeeds only once this leader has applied it.
-//!
-//! One confirmation lasts for the whole leadership. It is stored with the open pipeline, because a replica
-//! that has led is opened again before it follows or leads.
+//! The list only carries an edit to the servers, so that even a pipeline that none can run can be corrected. A
+//! leader writes its definition to the log before its stages, inputs and retention act on it, and an edit
+//! succeeds only after that. Every later leader has that note, and so never acts on an older definition.
 
-use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use crate::cluster::clocks::{Verdict, WRONG_CLOCK};
-use crate::cluster::{Cluster, one_line};
-use crate::pipelines::Hosted;
+use disruptor_cluster::Listing;
 
-const CLOSED: &str = "this server no longer leads the pipeline";
+use super::{ListClient, READ, later};
+use crate::pipelines::Result;
 
-impl Cluster {
-    /// Fails unless this server has found its definition of the pipeline in the list, since it began to lead
-    /// the pipeline. The first success may wait for the other servers.
-    pub(in crate::cluster) fn confirm_definition(&self, name: &str) -> Result<(), String> {
-        if !self.has_replica(name) {
-            return Ok(());
-        }
-        let hosted = self.open_replica(name)?;
+const NOTE: &str = "definition";
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl ListClient {
+    /// Fails unless the log of a pipeline that this server leads has this server's definition. A success lasts
+    /// for the whole leadership, because a replica that has led is opened again.
+    pub(in crate::cluster) fn confirm_definition(&self, name: &str) -> Result {
+        // A change closes the pipeline before it changes the listing. So a pipeline that is opened after this
+        // line has the same listing, or a later one, which is refused below.
+        let Some(own) = self.replicas.listing(name) else { return Ok(()) };
+        let deposed = || later("this server no longer leads the pipeline");
+        let hosted = self.pipelines.get(name).ok_or_else(deposed)?;
         if hosted.is_definition_confirmed() {
             return Ok(());
         }
-        // A strong reference would keep the replica from closing during the waits below.
-        let opened_before = Arc::downgrade(&hosted);
-        drop(hosted);
-
-        self.confirm_lead(name).map_err(|error| error.to_string())?;
-        let list = self.read_list(Some(name)).map_err(|refusal| {
-            format!("a new leader must first check its definition: {}", one_line(&refusal.problems()))
-        })?;
-        if self.is_behind(name, &list) {
-            return Err("this server hasn't applied the latest change of the pipeline yet".to_owned());
+        self.replicas.confirm_lead(name)?;
+        let clocks = &self.replicas.fitness.clocks;
+        clocks.read_missing();
+        if let Some(problem) = clocks.problem() {
+            return Err(later(format!("this server may not lead: {problem}")));
         }
-        self.clocks.read_missing();
-        if self.clocks.verdict() == Verdict::Wrong {
-            return Err(format!("this server may not lead: {WRONG_CLOCK}"));
+        if self.replicas.listing(name).as_ref() != Some(&own) {
+            return Err(deposed());
         }
-        // `is_behind` looks at the replica's record. A change updates that only after it has closed the
-        // pipeline, so the record belongs to `opened_before` if that is still open.
-        let hosted = self.open_replica(name)?;
-        if !Weak::ptr_eq(&opened_before, &Arc::downgrade(&hosted)) {
-            return Err(CLOSED.to_owned());
-        }
-        tracing::debug!(pipeline = name, "the list confirms the leader's definition");
-        hosted.confirm_definition();
-        Ok(())
-    }
-
-    /// Confirms the definitions of all pipelines that this server leads. Stages and inputs ask for that at
-    /// once, but a pipeline without them needs this call for its retention.
-    pub(super) fn confirm_led_definitions(&self) {
-        for name in self.replica_names() {
-            if self.leads(&name)
-                && let Err(reason) = self.confirm_definition(&name)
-            {
-                // The next round tries again. It also reports an unreadable list, and applies a change.
-                tracing::debug!(pipeline = name, reason, "the leader's definition is unconfirmed");
+        let stream = hosted.pipeline.stream();
+        let failed = |error| later(format!("the pipeline's definition can't be confirmed: {error}"));
+        let note = stream.note(NOTE).map_err(failed)?;
+        // A restored stream has the note of the pipeline that was backed up.
+        let logged =
+            note.and_then(|it| serde_json::from_slice::<Listing>(&it).ok()).filter(|it| it.id == own.id);
+        if logged.as_ref() != Some(&own) {
+            let behind = || later("this server hasn't applied the latest change of the pipeline yet");
+            let list = self.raft.list(READ)?;
+            if list.get(name) != Some(&own) {
+                return Err(behind());
+            }
+            if let Some(logged) = logged.filter(|it| it.version > own.version) {
+                // A recovery of the list has dropped this edit.
+                self.raft.put_listing(name, &logged, &list)?;
+                return Err(behind());
+            }
+            // The first definition needs no note, because there is no older one.
+            if own.version > 0 {
+                stream.save_note(NOTE, &serde_json::to_vec(&own).expect("it has no map")).map_err(failed)?;
             }
         }
-    }
-
-    fn open_replica(&self, name: &str) -> Result<Arc<Hosted>, String> {
-        self.pipelines.get(name).ok_or_else(|| CLOSED.to_owned())
+        if own.version > 0 && !stream.wait_for_notes(COMMIT_TIMEOUT) {
+            return Err(later("no majority has the pipeline's new definition yet"));
+        }
+        hosted.pipeline.remove_returned_stages().map_err(failed)?;
+        hosted.confirm_definition();
+        Ok(())
     }
 }

@@ -288,7 +288,7 @@ async fn lease(
         // Another server may have become the leader, and workers may have acknowledged these events there. So
         // confirm that this server still leads. On an error, dropping `leased` gives the events back.
         if let Some(cluster) = cluster {
-            let confirmed = cluster.confirm_lead(pipeline_to_lead(hosted.pipeline.spec()));
+            let confirmed = cluster.replicas.confirm_lead(pipeline_to_lead(hosted.pipeline.spec()));
             confirmed.map_err(|error| ApiError::later(error.to_string()))?;
         }
         Ok((leased, page))

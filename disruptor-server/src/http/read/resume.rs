@@ -131,7 +131,7 @@ fn replicated_service_of<'a>(app: &Shared, name: &str, hosted: &'a Hosted) -> Op
         return None;
     }
     let cluster = app.cluster.as_ref()?;
-    if cluster.has_replica(service) { Some(service) } else { None }
+    if cluster.replicas.has(service) { Some(service) } else { None }
 }
 
 /// Returns the 410 for a reader whose `last` event isn't in the pipeline `name`.

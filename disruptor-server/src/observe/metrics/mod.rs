@@ -92,8 +92,8 @@ impl Observer {
     fn wanted_replicas(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Replica> {
         let Some(cluster) = &self.cluster else { return Vec::new() };
         let mut replicas = Vec::new();
-        for (name, status) in cluster.statuses().into_iter().filter(|(name, _)| is_wanted(name)) {
-            if let Some(details) = cluster.details(&name) {
+        for (name, status) in cluster.replicas.statuses().into_iter().filter(|(name, _)| is_wanted(name)) {
+            if let Some(details) = cluster.replicas.details(&name) {
                 replicas.push(Replica { pipeline: name, status, details });
             }
         }

@@ -61,7 +61,7 @@ impl Cluster {
         if self.new_build().is_none() {
             return;
         }
-        if self.has_spare_voter() || self.must_settle_before_deploying() {
+        if self.must_settle_before_deploying() {
             self.settle().await;
         }
         while let Some(server) = self.old_member() {
@@ -76,18 +76,9 @@ impl Cluster {
         self.unsettled.get().members || self.members().iter().any(|it| it.is_impaired())
     }
 
-    /// Whether a server that is absent for some seconds loses its vote.
-    fn has_spare_voter(&self) -> bool {
-        let count = self.members().len();
-        count > 3 && count.is_multiple_of(2)
-    }
-
     /// An old build needn't open a new one's directory or backup. And a server that the cluster has dropped
     /// holds up no new call, although it may return.
     pub(super) fn check_builds_allow(&self, action: &Action) -> Result<(), Skipped> {
-        if matches!(action, Action::Deploy { .. }) && self.has_spare_voter() {
-            return Err("an absent server would lose its vote");
-        }
         let needs_one_build = matches!(
             action,
             Action::Copy { .. }

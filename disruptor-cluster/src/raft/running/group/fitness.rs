@@ -163,7 +163,7 @@ impl Group {
             && run.cure_search.is_none()
         {
             // The task waits until a repair is possible, and then makes the replica reopen for that repair.
-            let awaiting = self.healer().await_cure(unhealed.clone(), Arc::clone(&run.replica));
+            let awaiting = self.healer(unhealed.clone()).await_cure(Arc::clone(&run.replica));
             run.cure_search = Some(Task(tokio::spawn(awaiting)));
         }
     }

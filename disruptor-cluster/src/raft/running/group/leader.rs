@@ -488,9 +488,9 @@ async fn start_host(replica: &Arc<Replica>, host: Arc<Mutex<Box<dyn Host>>>) {
 
 /// Starts the task with which a leader looks for rivals: replicas whose Raft log conflicts with its own.
 fn spawn_search_for_rivals(replica: &Arc<Replica>) -> Option<Task> {
-    // `REGISTRY` is the group that replicates the list of pipelines. Its replicas always run this task, so
+    // `LIST` is the group that replicates the list of pipelines. Its replicas always run this task, so
     // its leader needs no second one.
-    if replica.key == Key::REGISTRY {
+    if replica.key == Key::LIST {
         return None;
     }
     Some(Task(tokio::spawn(Arc::clone(replica).keep_looking_for_rivals())))

@@ -188,8 +188,8 @@ impl Group {
         }
     }
 
-    fn healer(&self) -> Healer {
-        Healer { site: Arc::clone(&self.site), endpoint: Arc::clone(&self.node.endpoint) }
+    fn healer(&self, unhealed: Unhealed) -> Healer {
+        Healer::new(Arc::clone(&self.site), Arc::clone(&self.node.endpoint), unhealed)
     }
 
     /// Locks the host without waiting. Returns `None` while a job on another thread is calling the host.
@@ -202,9 +202,12 @@ impl Group {
     }
 
     /// Calls the host on another thread, because the call may block, and waits for it to return.
-    async fn with_host(&self, call: impl FnOnce(&mut dyn Host) + Send + 'static) {
+    async fn with_host<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut dyn Host) -> T + Send + 'static,
+    ) -> T {
         let host = Arc::clone(&self.host);
-        self.node.endpoint.world.unblock(move || call(&mut **lock(&host))).await;
+        self.node.endpoint.world.unblock(move || call(&mut **lock(&host))).await
     }
 
     /// Applies `change` to the published status, and passes the queued log lines to the application (`host`).

@@ -10,7 +10,6 @@
 
 use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use disruptor_engine::memory::Use;
 use disruptor_engine::{Damage, Error, lock};
@@ -22,16 +21,11 @@ use super::run::Run;
 use super::{Group, Next};
 use crate::raft::formats::message::Report;
 use crate::raft::formats::types::{DiskId, Key};
-use crate::raft::running::heal::Unhealed;
 use crate::raft::running::node::Node;
 use crate::raft::running::replica::{Following, Order, Phase, Raft, Replica, SUPERSEDED};
 use crate::raft::storage::store::{Line, Repair, Seed, Store};
 use crate::raft::transport::network::Network;
 use crate::raft::transport::watchers::Watchers;
-use crate::replication::repair::Part;
-
-/// A replica writes a checkpoint every second.
-const PEER_CHECKPOINT_TIME: Duration = Duration::from_secs(2);
 
 /// Returns the damage that has caused this error, if damage is the cause.
 fn damage_behind(error: &io::Error) -> Option<Damage> {
@@ -206,29 +200,8 @@ impl Group {
             self.log_queue.push(line);
             return Err(error);
         }
-        if self.key == Key::REGISTRY {
-            // This group holds the list of pipelines.
-            self.reconcile_with_recovered_list(store, seed).await;
-        }
         self.log_queue.push(format!("this server continues alone from event {}", store.stream.committed()));
         Ok(true)
-    }
-
-    /// Records that the application's own copy of the list of pipelines is valid for the list's new
-    /// generation, if the copy was valid for the former one. Call this after this node has founded or
-    /// recovered the list.
-    ///
-    /// While its copy is valid (*reconciled*), the application uses it to put back edits that the list has
-    /// lost to damage.
-    async fn reconcile_with_recovered_list(&self, store: &Store, seed: Seed) {
-        let former_generation = store.past.history().map_or(0, |history| history.generation);
-        // If the node wasn't reconciled, the application's copy may still have edits that an earlier recovery
-        // has dropped. Those edits must not come back.
-        let was_reconciled = self.node.reconciled.generation() >= former_generation;
-        if was_reconciled {
-            let node = Arc::clone(&self.node);
-            self.node.storage.world.unblock(move || node.note_reconciled(seed.history.generation)).await;
-        }
     }
 
     /// Starts openraft on the open files, and returns the state that the replica's tasks share. Through
@@ -263,7 +236,7 @@ impl Group {
             disk: store.disk,
             past: store.past,
             salvaged_end: store.salvaged_end,
-            expects_events: self.try_host().is_some_and(|host| host.expects_events()),
+            expects_events: self.with_host(|host| host.expects_events()).await,
             raft,
             machine,
             orders,
@@ -292,8 +265,8 @@ impl Group {
             run.spawn(Arc::clone(&run.replica).finish_catch_up());
         }
         // A rival is a replica of the same group with a conflicting Raft log. Every replica of the list of
-        // pipelines (`REGISTRY`) looks for rivals. A pipeline's replica does so only while it leads.
-        if self.key == Key::REGISTRY {
+        // pipelines (`LIST`) looks for rivals. A pipeline's replica does so only while it leads.
+        if self.key == Key::LIST {
             run.spawn(Arc::clone(&run.replica).keep_looking_for_rivals());
         }
     }
@@ -301,7 +274,7 @@ impl Group {
     /// Tries to repair the recorded damage, if any, while the stream is closed. A failure is only logged.
     async fn heal(&mut self) {
         let Some(unhealed) = self.unhealed.clone() else { return };
-        match self.heal_with_retries(&unhealed).await {
+        match self.healer(unhealed).heal().await {
             Ok(description) => {
                 if let Some(description) = description {
                     self.queue_log_lines(vec![Line::Repair(description)]);
@@ -313,25 +286,6 @@ impl Group {
                 tracing::warn!(node, group = self.key.name, %error, "cannot heal");
             }
         }
-    }
-
-    /// Repairs the damage, and returns what was done, if anything was needed. A failure is retried only if
-    /// the damage is in a consumer's files, and the stream opens in spite of it.
-    async fn heal_with_retries(&self, unhealed: &Unhealed) -> io::Result<Option<String>> {
-        let mut healed = self.healer().heal(unhealed).await;
-        let first_tried_at = Instant::now();
-        let is_consumer = matches!(Part::of(&self.site.directory, &unhealed.damage), Part::Consumer(_));
-        if !is_consumer || !unhealed.stream_opens {
-            return healed;
-        }
-        // Healing copies the consumer's files from a peer. Those files must be at least as new as the
-        // checkpoint that this replica wrote as it closed. So retry until the peers have had time to write
-        // their next checkpoint.
-        while healed.is_err() && first_tried_at.elapsed() < PEER_CHECKPOINT_TIME {
-            tokio::time::sleep(PEER_CHECKPOINT_TIME / 10).await;
-            healed = self.healer().heal(unhealed).await;
-        }
-        healed
     }
 
     /// Queues lines for the host's log, and records each repair among them in the replica's details.

@@ -60,7 +60,7 @@ async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout:
     let is_confirmed_in_time = matches!(answer, Ok(Ok(_)));
     // The confirmed leader might be another server, so check this server's role too. A service that isn't
     // replicated has no status, and counts as led by this server.
-    let is_leader = cluster.status(&service.name).is_none_or(|status| status.role == Role::Leader);
+    let is_leader = cluster.replicas.status(&service.name).is_none_or(|status| status.role == Role::Leader);
     let mut check = lock(&service.leader_check);
     check.is_running = false;
     if is_leader && is_confirmed_in_time {

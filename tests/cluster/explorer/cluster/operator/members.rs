@@ -172,14 +172,11 @@ impl Cluster {
         if !self.may_impair(server) || self.members().len() >= MAX_MEMBERS {
             return Err("the others wouldn't be a good majority, or are too many");
         }
-        let is_even = self.members().len().is_multiple_of(2);
         if is_dead {
             self.retire(server);
         }
         self.add(self.any_member())?;
-        // If the new server joins before the leader has noticed the death, the number of voters becomes odd.
-        // The dead server then keeps its vote, until an operator removes it.
-        if is_dead && is_even {
+        if is_dead {
             self.run_remove(server).await;
         }
         self.settle().await;
