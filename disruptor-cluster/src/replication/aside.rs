@@ -20,14 +20,12 @@ const INFIX: &str = ".aside-";
 /// Returns the OS error if the directory can't be renamed, or its parent can't be listed.
 pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     let (parent, prefix) = parent_and_prefix(directory)?;
-    let mut seconds = earliest_seconds(directory)?;
-    let path_at = |seconds: u64| parent.join(format!("{prefix}{seconds}"));
-    let mut aside = path_at(seconds);
-    // An earlier move may have taken the name, for example in the same second.
-    while aside.exists() {
-        seconds += 1;
-        aside = path_at(seconds);
-    }
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    // The names must sort in the order of the moves, even if the clock was set back.
+    let last_move = try_moved_aside(directory)?.iter().filter_map(|path| seconds_in(path)).max();
+    let mut paths =
+        (now.max(last_move.unwrap_or(0))..).map(|seconds| parent.join(format!("{prefix}{seconds}")));
+    let aside = paths.find(|path| !path.exists()).expect("a name is free");
     // Stop the stream's consumers from writing. They write by path, and so could recreate the directory.
     fence_off(directory);
     fs::rename(directory, &aside).map_err(|error| match error.kind() {
@@ -37,15 +35,6 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     // Make the rename durable.
     File::open(parent)?.sync_all()?;
     Ok(aside)
-}
-
-/// Returns the lowest `SECONDS` that `move_aside` may use in the name `NAME.aside-SECONDS`. Normally that is
-/// the current time, in seconds since 1970.
-fn earliest_seconds(directory: &Path) -> io::Result<u64> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    // The names must sort in the order of the moves, even if the clock was set back.
-    let last_move = try_moved_aside(directory)?.iter().filter_map(|path| seconds_in(path)).max();
-    Ok(now.max(last_move.unwrap_or(0)))
 }
 
 /// Returns the directories that were [moved aside](move_aside) from this path and still exist, oldest first.
@@ -84,13 +73,8 @@ pub fn try_moved_aside(directory: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Whether a stream has nothing that is worth moving aside.
 pub(crate) fn is_blank(stream: &Stream) -> bool {
-    // A stream that has never had an event is blank, even if it has consumers.
-    if stream.synced() == 0 {
-        return true;
-    }
-    // A stream that can't be read may have data.
-    let may_have_data = has_data(stream).unwrap_or(true);
-    !may_have_data
+    // One that has never had an event is blank, even if it has consumers. One that can't be read may have data.
+    stream.synced() == 0 || has_data(stream).is_ok_and(|has_data| !has_data)
 }
 
 /// Whether a stream has events, timers, dead letters, or a consumer other than replication's own

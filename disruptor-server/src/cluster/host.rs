@@ -1,7 +1,7 @@
 //! Serves a replicated stream as a pipeline, whose stages run while this server leads.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use disruptor_api::Definition;
 use disruptor_cluster::Listing;
@@ -10,25 +10,28 @@ use disruptor_engine::Stream;
 use disruptor_engine::replica::Mirror;
 
 use super::clocks::Clocks;
-use super::probe::DiskProbe;
 use super::{Raft, one_line};
 use crate::pipelines::Pipelines;
 use crate::services::{LogState, OutputsState, ServiceHost, outputs_name};
 use crate::util::log;
 
+/// How long a sync may take before the disk counts as hung. A busy disk can need several seconds.
+const MAX_SYNC_TIME: Duration = Duration::from_secs(10);
+
 /// What keeps this server from leading any pipeline.
 pub(crate) struct Fitness {
-    pub(super) disk: Arc<DiskProbe>,
+    raft: Weak<Raft>,
     pub(super) clocks: Clocks,
 }
 
 impl Fitness {
     pub(super) fn new(raft: &Arc<Raft>) -> Self {
-        Self { disk: Arc::default(), clocks: Clocks::new(raft) }
+        Self { raft: Arc::downgrade(raft), clocks: Clocks::new(raft) }
     }
 
     pub(crate) fn disk_problem(&self) -> Option<String> {
-        self.disk.problem(Instant::now())
+        let stall = self.raft.upgrade()?.disk_stall()?;
+        (stall >= MAX_SYNC_TIME).then(|| "the disk of the data directory doesn't respond".to_owned())
     }
 }
 

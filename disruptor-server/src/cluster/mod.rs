@@ -17,7 +17,6 @@ mod leaders;
 mod leaders_alerts;
 mod list;
 mod members;
-mod probe;
 mod record;
 mod relay;
 mod replicas;

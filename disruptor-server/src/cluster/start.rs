@@ -92,11 +92,6 @@ impl Cluster {
             cluster.leaders.balance();
             thread::sleep(cluster.replicas.idle_pause().min(3 * INTERVAL));
         })?;
-        let mut probe = Arc::clone(&self.replicas.fitness.disk).prober(self.pipelines.directory());
-        self.repeat("cluster-disk", move |_| {
-            probe();
-            thread::sleep(INTERVAL);
-        })?;
         self.repeat("cluster-clocks", |cluster| {
             cluster.replicas.fitness.clocks.read();
             thread::sleep(INTERVAL);

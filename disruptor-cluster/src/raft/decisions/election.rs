@@ -1,17 +1,11 @@
 //! What a replica without a leader does next.
 //!
-//! A replica *stands* when it starts an election as a candidate. It first surveys the other replicas of its
-//! Raft *group*, and each responds with its state, a `Standing`. A *history* is the id of a Raft log.
-//! Replicas of different histories never exchange votes or entries.
-//!
 //! This decides only *when* a replica stands. openraft elects no replica that lacks a committed entry, as
 //! long as no voter forgets its votes or entries. A disk is *in doubt* if it may be an outdated copy, which
 //! has forgotten some. So a replica with such a disk never stands.
 
-use std::cmp::Ordering;
-
 use crate::raft::formats::message::Standing;
-use crate::raft::formats::types::{History, Key, Members};
+use crate::raft::formats::types::{Key, Members};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step<'a> {
@@ -27,142 +21,68 @@ pub(crate) enum Step<'a> {
     Stuck,
 }
 
-/// Returns the next step of the replica `own` in the Raft group `key`. `others` are the replicas that have
-/// reported their state.
+/// Returns the next step of the replica `own`, given the `others` that respond.
 ///
-/// - `cluster` is the id of this node's cluster, to which a pipeline's leader must belong.
-/// - With `ignores_other_candidates`, `own` starts an election even if another replica is a better candidate,
-///   or has already started one.
+/// A pipeline's leader must belong to this node's `cluster`. With `may_preempt`, `own` stands even if another
+/// replica is a better candidate, or stands already.
 pub(crate) fn decide<'a>(
     key: &Key,
     own: &Standing,
     members: &Members,
     others: &'a [Standing],
     cluster: Option<u64>,
-    ignores_other_candidates: bool,
+    may_preempt: bool,
 ) -> Step<'a> {
-    let cluster_leader = latest_leader_of_cluster(key, others, cluster);
-    // A `history` is the id of a Raft log. A replica has none until it joins the group.
-    let Some(history) = own.history else { return decide_without_history(cluster_leader, others) };
-    // An operator has chosen another replica's history to replace this one.
-    if others.iter().filter_map(|it| it.history).any(|theirs| theirs.supersedes(history)) {
+    let leaders = || others.iter().filter(|it| it.is_leader);
+    let of_cluster =
+        leaders().filter(|it| it.history.is_some_and(|it| *key == Key::LIST || cluster == Some(it.cluster)));
+    let latest_leader = of_cluster.max_by_key(|it| (it.history, it.vote));
+    let mut histories = others.iter().filter_map(|it| it.history);
+    let Some(history) = own.history else {
+        // If the group exists, this replica can join it only through a leader.
+        return latest_leader
+            .map_or(if histories.next().is_some() { Step::Stuck } else { Step::Found }, Step::Follow);
+    };
+    if histories.any(|theirs| theirs.supersedes(history)) {
         return Step::Forget;
     }
-    if let Some(leader) = latest_leader_of_history(others, history) {
+    if let Some(leader) = leaders().filter(|it| it.history == own.history).max_by_key(|it| it.vote) {
         return Step::Follow(leader);
     }
-    // Nobody leads this replica's history. If the replica has applied no entry yet, it gives that history up
-    // in favour of one that has a leader.
-    let has_leader_in_other_history = cluster_leader.is_some();
-    if !own.has_applied && has_leader_in_other_history {
+    if !own.has_applied && latest_leader.is_some() {
         return Step::Forget;
     }
-    decide_election(key, own, history, members, others, ignores_other_candidates)
-}
-
-/// Returns the latest leader of the Raft group `key` among the `others`.
-fn latest_leader_of_cluster<'a>(
-    key: &Key,
-    others: &'a [Standing],
-    cluster: Option<u64>,
-) -> Option<&'a Standing> {
-    // A pipeline's leader must belong to `cluster`. The group `Key::LIST`, which replicates the list of
-    // pipelines, accepts a leader from any cluster.
-    let is_list = *key == Key::LIST;
-    let is_acceptable = |history: History| is_list || cluster == Some(history.cluster);
-    let leaders = others.iter().filter(|other| other.is_leader && other.history.is_some_and(is_acceptable));
-    // Several replicas can claim to lead. Prefer the latest Raft log (`history`), then the latest vote.
-    leaders.max_by_key(|leader| (leader.history, leader.vote))
-}
-
-/// Returns the leader of this history that has the latest vote.
-fn latest_leader_of_history(others: &[Standing], history: History) -> Option<&Standing> {
-    others.iter().filter(|it| it.is_leader && it.history == Some(history)).max_by_key(|it| it.vote)
-}
-
-/// Returns the next step of a replica that hasn't joined a group yet.
-fn decide_without_history<'a>(leader: Option<&'a Standing>, others: &[Standing]) -> Step<'a> {
-    let has_log = others.iter().any(|it| it.history.is_some());
-    match leader {
-        Some(leader) => Step::Follow(leader),
-        // The group exists, but has no leader through which this replica could join.
-        None if has_log => Step::Stuck,
-        // No replica that responds has a log, so the group has yet to be founded.
-        None => Step::Found,
-    }
-}
-
-/// Decides whether the replica `own` starts an election (`Stand`), given that its `history` has no leader.
-fn decide_election(
-    key: &Key,
-    own: &Standing,
-    history: History,
-    members: &Members,
-    others: &[Standing],
-    ignores_other_candidates: bool,
-) -> Step<'static> {
-    let eligible = others.iter().chain([own]).filter(|it| is_eligible(it, history));
-    if !are_majority(members, eligible.clone()) {
+    // A founding member has no history until its first vote.
+    let eligible = || {
+        others.iter().chain([own]).filter(|it| !it.is_in_doubt && it.history.is_none_or(|it| it == history))
+    };
+    if !members.is_majority(|id| eligible().any(|it| it.replica == id)) {
         return Step::Stuck;
     }
-    // A candidate votes for itself, so it must be allowed to vote. `is_in_doubt` forbids voting: the
-    // replica's disk may be an outdated copy that has forgotten votes.
-    if !own.is_voter || own.is_in_doubt {
-        return Step::Wait;
-    }
-    // A replica that still hears from a leader would refuse to vote, so wait until a majority has no leader.
-    let leaderless = eligible.clone().filter(|it| !it.is_following);
-    if !are_majority(members, leaderless.clone()) {
-        return Step::Wait;
-    }
-    if ignores_other_candidates {
-        return Step::Stand;
-    }
-    // Wait if another replica is a candidate already, because a new election would depose that candidate.
-    // Search all of `eligible`, and not only `leaderless`: in a handover, the successor may be a candidate
-    // and still report `is_following`.
-    let mut eligible_others = eligible.filter(|it| it.replica != own.replica);
-    if eligible_others.any(|it| is_candidate(it, own)) {
-        return Step::Wait;
-    }
-    // The best candidate has the latest log entry. In a tie, one that is ready to serve wins.
-    let voters = leaderless.filter(|it| it.is_voter);
-    let best = voters.max_by_key(|it| (it.last, it.is_ready, key.tie_breaker(it.member.disk)));
-    if best.is_some_and(|best| best.replica == own.replica) { Step::Stand } else { Step::Wait }
-}
-
-/// Whether a replica may take part in an election of this history.
-fn is_eligible(replica: &Standing, history: History) -> bool {
-    // A replica without a history counts too, because a founding member has none until its first vote.
-    !replica.is_in_doubt && replica.history.is_none_or(|theirs| theirs == history)
-}
-
-/// Whether these replicas include a majority of the voters.
-fn are_majority<'a>(members: &Members, replicas: impl Iterator<Item = &'a Standing> + Clone) -> bool {
-    members.is_majority(|id| replicas.clone().any(|it| it.replica == id))
+    // A replica that still hears from a leader would refuse its vote.
+    let leaderless = || eligible().filter(|it| !it.is_following);
+    let can_win =
+        own.is_voter && !own.is_in_doubt && members.is_majority(|id| leaderless().any(|it| it.replica == id));
+    // A new election would depose a candidate. In a handover, that may still count as following.
+    let has_candidate = eligible().any(|it| it.replica != own.replica && is_candidate(it, own));
+    let best = leaderless()
+        .filter(|it| it.is_voter)
+        .max_by_key(|it| (it.last, it.is_ready, key.tie_breaker(it.member.disk)));
+    let is_first_choice = !has_candidate && best.is_some_and(|best| best.replica == own.replica);
+    if can_win && (may_preempt || is_first_choice) { Step::Stand } else { Step::Wait }
 }
 
 /// Whether the replica `own` should regard `other` as a candidate in a running election.
 fn is_candidate(other: &Standing, own: &Standing) -> bool {
-    // `vote.leader` is the replica that got the vote, whether or not it has won.
-    let votes_for_itself = other.vote.leader == other.replica;
-    if !votes_for_itself {
-        return false;
-    }
-    match other.vote.cmp(&own.vote) {
-        // `own` hasn't seen this vote yet. `other` may even have won already, and still be syncing to its
-        // disk before it tells the other replicas. So it counts as a candidate either way.
-        Ordering::Greater => true,
-        // Both know the same vote. If it was won, that election is over, and `other` is a former leader.
-        Ordering::Equal => !other.vote.is_won,
-        Ordering::Less => false,
-    }
+    // With a vote that `own` hasn't seen, it may even have won, and still be syncing before it says so.
+    other.vote.leader == other.replica
+        && (other.vote > own.vote || other.vote == own.vote && !other.vote.is_won)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::formats::types::{Ballot, Id, Member};
+    use crate::raft::formats::types::{Ballot, History, Id, Member};
 
     const HISTORY: History = History { cluster: 7, generation: 0, fork: 1 };
 
@@ -172,9 +92,9 @@ mod tests {
         Standing { replica, history, last, has_applied: true, is_voter: true, ..Standing::default() }
     }
 
-    fn step<'a>(own: &Standing, others: &'a [Standing], ignores_other_candidates: bool) -> Step<'a> {
+    fn step<'a>(own: &Standing, others: &'a [Standing], may_preempt: bool) -> Step<'a> {
         let members = Members::of_voters((1..=3).map(|id| (id, Member::default())).collect());
-        decide(&Key::new("orders", 1), own, &members, others, Some(7), ignores_other_candidates)
+        decide(&Key::new("orders", 1), own, &members, others, Some(7), may_preempt)
     }
 
     #[test]

@@ -2,10 +2,6 @@
 //!
 //! Operators cause that: with two recoveries at once, or with a server that founds a cluster while the others
 //! are down. Only they can choose, so the servers raise an alert, and the smaller side takes no more events.
-//!
-//! A `History` is the id of a Raft log: its cluster, its *generation*, which counts the recoveries by
-//! operators, and a random number. A *group* is the replicas of one stream. A `Standing` is what a replica
-//! reports about itself when others ask, which is called a *survey*.
 
 use super::voters::MIN_VOTERS;
 use crate::raft::formats::message::Standing;
@@ -25,18 +21,10 @@ pub(crate) fn find_rival(key: &Key, own: &Standing, others: &[Standing]) -> Opti
     // `is_in_doubt` says that a replica's disk may be an outdated copy. Such a replica doesn't count.
     let rivals = others.iter().filter(|other| !other.is_in_doubt && is_rival(other, history));
     let largest = rivals.max_by_key(|rival| rival.voters)?;
-    Some(Rival { alert: alert_about(largest, key, history), prevails: prevails_over(largest, own) })
-}
-
-/// Whether the Raft log of `rival` wins, so that the replicas on the side of `own` must accept no events. The
-/// log with more voters wins.
-fn prevails_over(rival: &Standing, own: &Standing) -> bool {
-    if rival.voters == own.voters {
-        // A stray cluster of the same size must not stop a healthy one. So in a tie, `own` loses only if it
-        // has too few voters to survive the loss of a server.
-        return own.voters < MIN_VOTERS;
-    }
-    rival.voters > own.voters
+    // The side with more voters wins. A stray cluster must not stop a healthy one, so in a tie, this side stops
+    // only if it has too few voters to survive the loss of a server.
+    let prevails = largest.voters > own.voters || largest.voters == own.voters && own.voters < MIN_VOTERS;
+    Some(Rival { alert: alert_about(largest, key, history), prevails })
 }
 
 /// Returns the alert that tells the operator what to do about `rival`. `key` names the replicated stream, and

@@ -61,60 +61,40 @@ impl Facts<'_> {
             // half done. Finish it, by keeping only the new set.
             return self.members.voters.last().cloned().map(ChangeMembers::ReplaceAllVoters);
         };
-        // New replicas join as *learners*, which get the entries but don't vote.
-        let unrecorded = self.unrecorded_replicas();
+        // New replicas join as learners, which get the entries but don't vote. Others may have been renamed.
+        let unrecorded = self.staying().filter(|(id, it)| self.members.all.get(id) != Some(&it.member));
+        let unrecorded: BTreeMap<_, _> = unrecorded.map(|(id, it)| (id, it.member.clone())).collect();
         if !unrecorded.is_empty() {
             return Some(ChangeMembers::SetNodes(unrecorded));
         }
-        let wanted = self.wanted_voters(voters);
-        if wanted != *voters {
-            // Wait until a majority of the new voters is present. Otherwise nothing would commit after this
-            // change, not even another change.
-            let is_safe = self.is_majority_present(&wanted);
-            return is_safe.then_some(ChangeMembers::ReplaceAllVoters(wanted));
-        }
-        let useless = self.useless_learners(voters);
-        if useless.is_empty() { None } else { Some(ChangeMembers::RemoveNodes(useless)) }
-    }
-
-    /// Returns the staying replicas that aren't members yet, or are recorded with another name or disk.
-    fn unrecorded_replicas(&self) -> BTreeMap<ReplicaId, Member> {
-        let unrecorded = self.staying().filter(|(id, it)| self.members.all.get(id) != Some(&it.member));
-        unrecorded.map(|(id, it)| (id, it.member.clone())).collect()
-    }
-
-    /// Returns who should vote after the next change.
-    fn wanted_voters(&self, voters: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
-        let asks_to_leave = |id: &ReplicaId| self.present.get(id).is_some_and(|it| it.leaves);
         let mut wanted = voters.clone();
-        wanted.retain(|id| !asks_to_leave(id));
+        wanted.retain(|id| self.present.get(id).is_none_or(|it| !it.leaves));
         // Promote first, so that a single change can replace a removed server with a new one.
         self.promote_one_learner(&mut wanted);
         self.remove_absent(&mut wanted);
         assert!(wanted.difference(voters).count() <= 1, "a change adds at most one voter");
-        wanted
-    }
-
-    fn is_majority_present(&self, voters: &BTreeSet<ReplicaId>) -> bool {
-        let present = voters.iter().filter(|id| self.present.contains_key(id)).count();
-        2 * present > voters.len()
-    }
-
-    fn useless_learners(&self, voters: &BTreeSet<ReplicaId>) -> BTreeSet<ReplicaId> {
-        let learners = self.members.all.keys().copied().filter(|id| !voters.contains(id));
-        learners.filter(|id| self.is_useless(*id)).collect()
-    }
-
-    /// Whether a learner (a member without a vote) should be removed from the group.
-    fn is_useless(&self, learner: ReplicaId) -> bool {
-        if let Some(present) = self.present.get(&learner) {
-            return present.leaves;
+        if wanted != *voters {
+            // Without a majority of the new voters, nothing would commit any more, not even another change.
+            let is_safe = 2 * wanted.iter().filter(|id| self.present.contains_key(id)).count() > wanted.len();
+            return is_safe.then_some(ChangeMembers::ReplaceAllVoters(wanted));
         }
-        let server = &self.members.all[&learner];
-        // The learner is absent. Remove it if another replica runs on its server, or if it is `gone`, which
-        // means absent for `MAX_ABSENCE`.
-        let is_replaced = self.staying().any(|(_, it)| it.member.is_same_server(server));
-        is_replaced || self.gone.contains(&learner)
+        let useless: BTreeSet<_> = self
+            .members
+            .all
+            .keys()
+            .copied()
+            .filter(|id| !voters.contains(id) && self.is_useless(*id))
+            .collect();
+        (!useless.is_empty()).then_some(ChangeMembers::RemoveNodes(useless))
+    }
+
+    /// Whether a learner leaves, is gone, or is absent while another replica runs on its server.
+    fn is_useless(&self, learner: ReplicaId) -> bool {
+        let is_replaced =
+            || self.staying().any(|(_, it)| it.member.is_same_server(&self.members.all[&learner]));
+        self.present
+            .get(&learner)
+            .map_or_else(|| is_replaced() || self.gone.contains(&learner), |it| it.leaves)
     }
 
     /// Promotes at most one learner, by adding it to `voters`.

@@ -44,76 +44,51 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 #[debug("Cluster({:?})", self.name())]
 pub struct Cluster {
     runtime: Handle,
-    /// `None` only while this is dropped.
-    node: Option<Arc<Node>>,
     /// The handle of this node's replica of the list. `None` after `leave`.
     list_replica: Mutex<Option<Replication>>,
+    node: Arc<Node>,
     reads: Arc<Reads>,
-    thread: Mutex<Option<Thread>>,
+    /// Fields are dropped in order, so the list's replica has been told to stop, and the node is released.
+    _thread: Thread,
 }
 
-/// The thread that runs the node.
+/// The thread that runs the node's tasks until this is dropped, and then closes the node.
 struct Thread {
-    /// Dropping this stops the thread.
-    stop_sender: oneshot::Sender<()>,
+    stop: Option<oneshot::Sender<()>>,
     /// The thread drops its sender when it ends.
-    end_receiver: mpsc::Receiver<()>,
+    end: Mutex<mpsc::Receiver<()>>,
 }
 
 impl Thread {
-    /// Starts a thread that runs the node's tasks until it is stopped, and then closes the node.
     fn spawn(runtime: Runtime, node: Arc<Node>) -> Result<Self, Error> {
-        let (stop_sender, stop_receiver) = oneshot::channel();
-        let (end_sender, end_receiver) = mpsc::channel();
+        let (stop, stopped) = oneshot::channel();
+        let (ending, end) = mpsc::channel();
         let run = move || {
             runtime.block_on(async {
-                // The node's tasks run during this wait, which ends when `stop_sender` is dropped.
-                let _ = stop_receiver.await;
+                let _ = stopped.await;
                 node.close(CLOSE_TIMEOUT).await;
             });
             runtime.shutdown_timeout(Duration::from_secs(1));
-            drop(node);
-            // This tells `end_receiver` that the thread is done.
-            drop(end_sender);
+            drop((node, ending));
         };
         std::thread::Builder::new().name("raft".to_owned()).spawn(run).map_err(Error::Thread)?;
-        Ok(Self { stop_sender, end_receiver })
+        Ok(Self { stop: Some(stop), end: Mutex::new(end) })
     }
+}
 
-    /// Stops the thread, and waits for it to end, so that the node's address and directory are free again.
-    fn stop_and_wait(self) {
-        let Self { stop_sender, end_receiver } = self;
-        drop(stop_sender);
-        // If one of the node's own jobs calls this, don't wait. The thread waits for its jobs before it ends,
-        // so the two would wait for each other.
-        let is_called_by_job = std::thread::current().name() == Some(JOB_THREAD_NAME);
-        if !is_called_by_job {
-            let _ = end_receiver.recv_timeout(2 * CLOSE_TIMEOUT);
+/// Waits until the node's address and directory are free again.
+impl Drop for Thread {
+    fn drop(&mut self) {
+        self.stop = None;
+        // The thread waits for its jobs, so a job must not wait for the thread.
+        if std::thread::current().name() != Some(JOB_THREAD_NAME) {
+            let _ = lock(&self.end).recv_timeout(2 * CLOSE_TIMEOUT);
         }
     }
 }
 
 fn unavailable(action: &'static str) -> impl Fn(io::Error) -> Error {
     move |error| Error::Unavailable { action, reason: error.to_string() }
-}
-
-/// Returns a runtime with one thread for the node's tasks, and a pool for the jobs that wait for the disk.
-fn build_runtime() -> Result<Runtime, Error> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .thread_name(JOB_THREAD_NAME)
-        .max_blocking_threads(MAX_JOB_THREADS)
-        .thread_keep_alive(JOB_THREAD_TIMEOUT)
-        .build()
-        .map_err(Error::Thread)
-}
-
-/// Opens the socket to which the other servers connect.
-fn listen(runtime: &Runtime, address: SocketAddr) -> Result<TcpListener, Error> {
-    runtime.block_on(TcpListener::bind(address)).map_err(|error| Error::Unavailable {
-        action: "listen for the other servers",
-        reason: format!("{address}: {error}; check this server's address in the cluster"),
-    })
 }
 
 impl Cluster {
@@ -132,8 +107,17 @@ impl Cluster {
             Some(address) => address,
             None => settings.address()?,
         };
-        let runtime = build_runtime()?;
-        let listener = listen(&runtime, address)?;
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .thread_name(JOB_THREAD_NAME)
+            .max_blocking_threads(MAX_JOB_THREADS)
+            .thread_keep_alive(JOB_THREAD_TIMEOUT)
+            .build()
+            .map_err(Error::Thread)?;
+        let listener = runtime.block_on(TcpListener::bind(address)).map_err(|error| Error::Unavailable {
+            action: "listen for the other servers",
+            reason: format!("{address}: {error}; check this server's address in the cluster"),
+        })?;
         let handle = runtime.handle().clone();
         let directory = settings.directory.clone();
         let world = Os::new(listener, Tls::new(&settings.secrets), handle.clone());
@@ -142,18 +126,14 @@ impl Cluster {
                 action: "open the cluster's directory",
                 reason: format!("{}: {error}", directory.display()),
             })?;
-        let thread = Thread::spawn(runtime, Arc::clone(&node))?;
+        let _thread = Thread::spawn(runtime, Arc::clone(&node))?;
         Ok(Self {
             runtime: handle,
-            node: Some(node),
+            node,
             list_replica: Mutex::new(Some(list)),
             reads: Arc::default(),
-            thread: Mutex::new(Some(thread)),
+            _thread,
         })
-    }
-
-    fn node(&self) -> &Arc<Node> {
-        self.node.as_ref().expect("it ends with this value")
     }
 
     /// Waits for a future on the node's runtime. Tokio panics if that is done from inside another runtime, so
@@ -165,57 +145,61 @@ impl Cluster {
     /// Returns this node's name.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.node().endpoint.settings.node
+        &self.node.endpoint.settings.node
     }
 
     /// Adds to the [seeds](RaftSettings::seeds) until this node stops. Does nothing unless it has that setting.
     pub fn add_seed(&self, seed: &str) {
-        self.block_on(self.node().endpoint.add_seed(seed));
+        self.block_on(self.node.endpoint.add_seed(seed));
     }
 
     /// Whether this node has a cluster, and the node at `address` isn't known to belong to it.
     #[must_use]
     pub fn is_stranger(&self, address: &str) -> bool {
-        let endpoint = &self.node().endpoint;
-        self.node().cluster_id().is_some() && !self.block_on(endpoint.is_connected_to(address))
+        let endpoint = &self.node.endpoint;
+        self.node.cluster_id().is_some() && !self.block_on(endpoint.is_connected_to(address))
     }
 
     /// Reads the list of pipelines. `action` completes "cannot …" in the error.
     pub fn list(&self, action: &'static str) -> Result<Arc<List>, Error> {
-        self.block_on(self.node().read_list()).map_err(unavailable(action))
+        self.block_on(self.node.read_list()).map_err(unavailable(action))
     }
 
     /// Whether an operator has ever recovered the list. Also true while this node can't tell.
     pub fn was_list_recovered(&self) -> bool {
-        let history = self.node().replica(&Key::LIST).ok().and_then(|it| it.history());
+        let history = self.node.replica(&Key::LIST).ok().and_then(|it| it.history());
         history.is_none_or(|it| it.generation > 0)
     }
 
     /// Stores `listing` under `name`. Returns false, and does nothing, if the name's entry has changed since
     /// the list was `read`. After an error, the listing may still have been stored.
     pub fn put_listing(&self, name: &str, listing: &Listing, read: &List) -> Result<bool, Error> {
-        self.block_on(self.node().put_listing(name, listing, read))
-            .map_err(unavailable("declare the pipeline"))
+        self.block_on(self.node.put_listing(name, listing, read)).map_err(unavailable("declare the pipeline"))
     }
 
     /// Deletes the pipeline with this id from the list. A pipeline with the same name but another id is kept.
     pub fn delete_listing(&self, name: &str, id: u64) -> Result<(), Error> {
-        self.block_on(self.node().delete_listing(name, id)).map_err(unavailable("delete the pipeline"))
+        self.block_on(self.node.delete_listing(name, id)).map_err(unavailable("delete the pipeline"))
     }
 
     /// Returns how many edits this node's replica of the list has, as soon as that is more than `seen`, or
     /// after `limit`.
     pub fn wait_for_list(&self, seen: Sequence, limit: Duration) -> Sequence {
-        self.block_on(async { drop(timeout(limit, self.node().wait_for_edits(seen + 1)).await) });
-        self.node().list_end()
+        self.block_on(async { drop(timeout(limit, self.node.wait_for_edits(seen + 1)).await) });
+        self.node.list_end()
     }
 
     /// Returns the problems that an operator must fix.
     pub fn warnings(&self) -> Vec<String> {
-        let node = self.node();
+        let node = &self.node;
         let rival = node.replica(&Key::LIST).ok().and_then(|list| lock(&list.rival).clone());
         let own = [rival.map(|it| it.alert), node.endpoint.world.obstacle(), node.describe_namesakes()];
         own.into_iter().flatten().chain(node.endpoint.peers.refusals()).collect()
+    }
+
+    /// Returns for how long the running write to the node's directory has taken. There is one each second.
+    pub fn disk_stall(&self) -> Option<Duration> {
+        self.node.endpoint.identity.stall()
     }
 
     /// Returns the state of this node's replica of the list of pipelines, or `None` once it has left.
@@ -230,7 +214,7 @@ impl Cluster {
             // The replica checks its other files, such as its checkpoint, by itself in the background.
             list.scrub();
         }
-        self.node().list.scrub()
+        self.node.list.scrub()
     }
 
     /// Marks this node as leaving, so that other nodes that want to leave don't count on its vote.
@@ -238,14 +222,14 @@ impl Cluster {
     /// Fails if this node is still joining, or if a Raft group would have no majority without it. The node
     /// then isn't marked.
     pub fn begin_leave(&self) -> Result<(), Error> {
-        self.block_on(self.node().begin_leave()).map_err(unavailable("leave the cluster"))
+        self.block_on(self.node.begin_leave()).map_err(unavailable("leave the cluster"))
     }
 
     /// Removes a node that is lost for good from the voters of the list of pipelines. Each stream then
     /// removes it from its own voters, within seconds. Returns false if no voter has this name, and fails if
     /// the node is running.
     pub fn remove_voter(&self, node: &str) -> Result<bool, Error> {
-        self.block_on(self.node().remove_voter(node)).map_err(unavailable("remove the server"))
+        self.block_on(self.node.remove_voter(node)).map_err(unavailable("remove the server"))
     }
 
     /// Checks that a majority confirms this node as a stream's leader, within 2 s. Call this before causing
@@ -254,22 +238,20 @@ impl Cluster {
     /// Returns the time until which the caller may act without asking again. While events are being
     /// committed, this returns at once.
     pub fn confirm_lead(&self, name: &str, id: u64) -> Result<Instant, Error> {
-        let confirmed = self
-            .node()
-            .replica(&Key::new(name, id))
-            .and_then(|replica| self.block_on(replica.confirm_lead()));
+        let confirmed =
+            self.node.replica(&Key::new(name, id)).and_then(|replica| self.block_on(replica.confirm_lead()));
         confirmed.map(Into::into).map_err(unavailable("act as the leader"))
     }
 
     /// Responds to the [requests](Self::request) of other nodes, until the cluster is dropped. `respond` may
     /// block, and several calls may run at once.
     pub fn serve(&self, respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
-        *lock(&self.node().relay) = Some(Arc::new(respond));
+        *lock(&self.node.relay) = Some(Arc::new(respond));
     }
 
     /// Whether this node has a connection to the node with this name.
     pub fn is_connected(&self, node: &str) -> bool {
-        self.node().endpoint.peers.connected_by_name(node).is_some()
+        self.node.endpoint.peers.connected_by_name(node).is_some()
     }
 
     /// Whether this node is connected to a majority of the list's voters, itself included. This needs no
@@ -279,7 +261,7 @@ impl Cluster {
         if voters.is_empty() {
             // The list hasn't opened since the start, or this node hasn't joined yet.
             let connected = self.connected_nodes().len();
-            return connected > 0 && 2 * (connected + 1) > self.node().endpoint.settings.expected_nodes();
+            return connected > 0 && 2 * (connected + 1) > self.node.endpoint.settings.expected_nodes();
         }
         let reached = voters.iter().filter(|voter| *voter == self.name() || self.is_connected(voter));
         2 * reached.count() > voters.len()
@@ -287,13 +269,13 @@ impl Cluster {
 
     /// Returns the names of the nodes to which this one has a connection.
     pub fn connected_nodes(&self) -> Vec<String> {
-        self.node().endpoint.peers.all().iter().map(|peer| peer.member.name.clone()).collect()
+        self.node.endpoint.peers.all().iter().map(|peer| peer.member.name.clone()).collect()
     }
 
     /// Returns the names of the connected nodes that are dialled at an IP address, with those addresses.
     #[must_use]
     pub fn connected_addresses(&self) -> Vec<(String, SocketAddr)> {
-        let peers = self.node().endpoint.peers.all();
+        let peers = self.node.endpoint.peers.all();
         peers.iter().filter_map(|peer| Some((peer.member.name.clone(), peer.address.parse().ok()?))).collect()
     }
 
@@ -301,7 +283,7 @@ impl Cluster {
     /// node isn't connected, or doesn't [serve](Self::serve) requests. After a timeout, the node may still
     /// have received the request.
     pub fn request(&self, node: &str, request: Vec<u8>, limit: Duration) -> Result<Option<Vec<u8>>, Error> {
-        let Some(peer) = self.node().endpoint.peers.connected_by_name(node) else { return Ok(None) };
+        let Some(peer) = self.node.endpoint.peers.connected_by_name(node) else { return Ok(None) };
         // `number` pairs the request with its reply on the shared connection.
         let (number, reply) = peer.link.begin_call();
         peer.link.send_large(number, &Request::Relay(request.into()));
@@ -324,7 +306,7 @@ impl Cluster {
         name: &str,
         id: u64,
     ) -> impl Future<Output = Result<(Sequence, Turn), Error>> + Send + use<> {
-        let confirmed = self.reads.join(&self.runtime, self.node(), Key::new(name, id));
+        let confirmed = self.reads.join(&self.runtime, &self.node, Key::new(name, id));
         async move {
             let stopped = |_| Err(io::Error::other("the node has stopped"));
             confirmed.await.unwrap_or_else(stopped).map_err(unavailable("confirm the leader"))
@@ -335,13 +317,13 @@ impl Cluster {
     /// election, and for silent nodes.
     #[doc(hidden)]
     pub fn plan_resolution(&self, name: &str, id: u64) -> Resolution {
-        self.block_on(self.node().plan_resolution(&Key::new(name, id)))
+        self.block_on(self.node.plan_resolution(&Key::new(name, id)))
     }
 
     /// Returns what a recovery would do, and changes nothing. Without `lost`, it finds the lost nodes as
     /// [`recover`](Self::recover) does.
     pub fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan, Error> {
-        self.block_on(self.node().plan_recovery(lost)).map_err(unavailable("recover the cluster"))
+        self.block_on(self.node.plan_recovery(lost)).map_err(unavailable("recover the cluster"))
     }
 
     /// Like [`recover_without`](Self::recover_without), but finds the lost nodes itself.
@@ -349,7 +331,7 @@ impl Cluster {
     /// If any node is absent, the call first waits for it, until 10 s after this node last lost a connection
     /// (or started, if it never lost one). The nodes that are still absent then count as lost.
     pub fn recover(&self) -> Result<Vec<Recovered>, Error> {
-        self.block_on(self.node().recover(None)).map_err(unavailable("recover the cluster"))
+        self.block_on(self.node.recover(None)).map_err(unavailable("recover the cluster"))
     }
 
     /// Recovers after a majority of the nodes is lost for good. **Events that only the lost nodes had are
@@ -362,7 +344,7 @@ impl Cluster {
     /// Returns [`Error::Unavailable`] if a remaining node doesn't respond, if it is unclear which replica is
     /// best, or if the chosen replica can't lead. Repeating the call is harmless.
     pub fn recover_without(&self, lost: &[String]) -> Result<Vec<Recovered>, Error> {
-        self.block_on(self.node().recover(Some(lost))).map_err(unavailable("recover the cluster"))
+        self.block_on(self.node.recover(Some(lost))).map_err(unavailable("recover the cluster"))
     }
 
     /// Gives up this node's vote on the list of pipelines, for good. Call this after each stream has been
@@ -391,20 +373,7 @@ impl Replication {
         _: Consistency,
         host: impl Host,
     ) -> Result<Self, Error> {
-        let started = cluster.node().replicate(Key::new(name, id), directory, options, Box::new(host));
+        let started = cluster.node.replicate(Key::new(name, id), directory, options, Box::new(host));
         Ok(started.keeping(Arc::<Cluster>::clone(cluster)))
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        let thread = lock(&self.thread).take();
-        let list_replica = lock(&self.list_replica).take();
-        // Dropping the handle tells the replica to stop.
-        drop(list_replica);
-        self.node = None;
-        if let Some(thread) = thread {
-            thread.stop_and_wait();
-        }
     }
 }

@@ -25,12 +25,6 @@ impl Replica {
         *end
     }
 
-    /// Ends this leader's lease: the time in which it may act without asking a majority whether it still
-    /// leads. The next [`confirm_lead`](Self::confirm_lead) therefore asks a majority.
-    pub(super) fn give_up_lease(&self) {
-        *lock(&self.lease_end) = Instant::now();
-    }
-
     /// Returns `lease_end`, the time until which this replica may act as the leader.
     ///
     /// If that time has passed, this asks a majority to renew it, and fails if no majority confirms. Each
@@ -47,21 +41,14 @@ impl Replica {
             if now < lease_end {
                 break;
             }
-            self.ask_majority().await?;
+            // Nothing is read here: openraft confirms the leadership with heartbeats.
+            let confirming = Box::pin(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
+            if !matches!(timeout(LEADER_TIMEOUT, confirming).await, Ok(Ok(_))) {
+                return Err(io::Error::other("no majority confirms that this server leads the pipeline"));
+            }
             // Count from before the request, because the followers can't have received it any earlier.
             lease_end = self.renew_lease(now);
         }
         Ok(lease_end)
-    }
-
-    /// Fails unless a majority confirms within `LEADER_TIMEOUT` that this replica leads.
-    async fn ask_majority(&self) -> io::Result<()> {
-        // Nothing is read here. With `ReadIndex`, openraft confirms the leadership by sending heartbeats to
-        // the voters.
-        let confirming = Box::pin(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
-        if !matches!(timeout(LEADER_TIMEOUT, confirming).await, Ok(Ok(_))) {
-            return Err(io::Error::other("no majority confirms that this server leads the pipeline"));
-        }
-        Ok(())
     }
 }

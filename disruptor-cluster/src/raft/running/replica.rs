@@ -1,15 +1,11 @@
 //! One run of a replica, from the opening of its files to their closing. Its tasks share this state.
-//!
-//! A *history* is the id of a Raft log. Replicas of different histories never exchange votes or entries, and
-//! a replica has none until it has founded or joined a group. In a *survey*, a replica asks the other
-//! replicas for their `Standing`, which describes their logs and roles.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_engine::{Sequence, lock};
+use disruptor_engine::Sequence;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -17,7 +13,7 @@ use tokio::time::Instant;
 use super::turns::Turns;
 use crate::raft::decisions::rivals::Rival;
 use crate::raft::formats::message::{Call, Past, Report, Request, Standing, View};
-use crate::raft::formats::types::{Ballot, DiskId, History, Id, Key, Member, Members, ReplicaId, Types};
+use crate::raft::formats::types::{Ballot, DiskId, History, Key, Member, Members, ReplicaId, Types};
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::salvage::SalvagedEnd;
 use crate::raft::storage::store::Repair;
@@ -74,7 +70,7 @@ impl Following {
 }
 
 /// How far a replica's run has come.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     /// The replica runs, and hasn't begun to serve.
     Open,
@@ -114,15 +110,6 @@ pub(crate) struct Replica {
     pub(crate) surveyed_ids: Mutex<BTreeMap<DiskId, ReplicaId>>,
     /// Until when the stages of this leader may act.
     pub(crate) lease_end: Mutex<Instant>,
-}
-
-/// What a survey learns about a replica's log.
-struct LogSummary {
-    /// The last entry.
-    last: Option<Id>,
-    /// The sequence after the last event, or 0 if there is none.
-    end: Sequence,
-    write_time: Duration,
 }
 
 pub(crate) fn not_leader() -> io::Error {
@@ -182,83 +169,55 @@ impl Replica {
 
     /// Whether the replica must stay out of Raft, because its disk may be a copy that lacks votes or entries.
     pub(crate) fn is_in_doubt(&self) -> bool {
-        // A node whose directory is a copy takes a new disk id if it must give up its votes.
-        let disk_id_changed_since_opening = self.disk != self.endpoint.identity.id();
-        if disk_id_changed_since_opening {
-            // The replica is about to close. Until then, it still uses its old id, which the replica on the
-            // original disk may be using too.
-            return true;
-        }
-        // A sole voter is exempt, because no other replica relies on it.
-        self.endpoint.identity.is_in_doubt() && !self.is_surely_sole_voter()
-    }
-
-    /// Whether this replica is the only voter, and no other voter can have joined unnoticed.
-    fn is_surely_sole_voter(&self) -> bool {
-        // If the disk is an old copy, `members` lacks the peers that have joined since. So also require that
-        // the settings name no peer, or that an operator has declared the peers lost.
-        let settings_name_only_this_node = self.endpoint.settings.expected_nodes() == 1;
-        let has_no_peers = settings_name_only_this_node || self.endpoint.identity.has_lost_peers();
-        has_no_peers && self.members().is_majority(|id| id == self.id)
+        let Endpoint { identity, settings, .. } = &*self.endpoint;
+        // No other replica relies on a sole voter. But an old copy lacks the voters that have joined since, so
+        // the settings must name no peer, or an operator must have declared them lost.
+        let is_sole_voter = || {
+            (settings.expected_nodes() == 1 || identity.has_lost_peers())
+                && self.members().is_majority(|id| id == self.id)
+        };
+        // After the disk has taken a new id, this replica is about to close. Its id may be the original's.
+        self.disk != identity.id() || identity.is_in_doubt() && !is_sole_voter()
     }
 
     /// Whether a write of Raft's log, or of the node's identity, has been running for `MAX_WRITE_TIME`.
     pub(crate) fn is_disk_stalled(&self) -> bool {
-        let (log_write_start, identity_write_start) =
-            (self.machine.log.state().writing_since, *lock(&self.endpoint.identity.writing_since));
-        let is_too_long_ago = |start: Instant| start.elapsed() >= MAX_WRITE_TIME;
-        log_write_start.is_some_and(is_too_long_ago) || identity_write_start.is_some_and(is_too_long_ago)
+        let log_stall = self.machine.log.state().writing_since.map(|start| start.elapsed());
+        log_stall.max(self.endpoint.identity.stall()) >= Some(MAX_WRITE_TIME)
     }
 
     /// Returns what this replica tells another one that asks about its state in a `survey`.
     pub(crate) fn standing(&self) -> Standing {
-        let log = self.summarize_log();
-        let committed = self.machine.stream.committed();
+        let log = self.machine.log.state();
+        // Until it joins a history, a replica that has started over reports the events of its former logs.
+        let salvaged = self.salvaged_end.filter(|_| log.history.is_none());
+        let last = log.last().or(salvaged.map(|it| it.last));
+        let end = log.events_end().or(salvaged.map(|it| it.next));
+        // The cap keeps a hung disk from raising the estimate of an election's time without limit.
+        let write_time = log.write_time().min(MAX_WRITE_TIME);
+        drop(log);
         let has_applied = self.machine.state().applied.last.is_some();
-        // A voter that is being removed may be the only replica that can win an election. So it counts as a
-        // voter until its removal is committed.
-        let is_committed_voter = self.committed_members().is_voter(self.id);
-        let is_ready = self.report.borrow().is_ready;
-        let is_following = matches!(*self.following.borrow(), Following::Leader { .. });
-        // Raft's log drops entries once the stream has stored them, so `log.end` can be below `committed`.
-        let end = log.end.max(committed);
+        let (committed, members) = (self.machine.stream.committed(), self.members());
         Standing {
             replica: self.id,
             member: self.endpoint.member(),
             history: self.history(),
             past: self.past,
             vote: self.vote(),
-            last: log.last,
+            last,
             has_applied,
             committed,
-            end,
+            // The log drops its entries once the stream has stored them.
+            end: end.unwrap_or(0).max(committed),
             is_leader: self.leading().is_some(),
-            is_following,
-            is_voter: is_committed_voter || self.members().is_voter(self.id),
-            voters: self.members().voting().count(),
-            is_ready,
+            is_following: self.following.borrow().view().is_some(),
+            // A voter that is being removed may be the only replica that can win an election.
+            is_voter: members.is_voter(self.id) || self.committed_members().is_voter(self.id),
+            voters: members.voting().count(),
+            is_ready: self.report.borrow().is_ready,
             is_in_doubt: self.is_in_doubt(),
-            write_time: log.write_time,
+            write_time,
         }
-    }
-
-    /// Returns where the log ends, and how long a write to it takes.
-    fn summarize_log(&self) -> LogSummary {
-        let log = self.machine.log.state();
-        let mut last = log.last();
-        let mut end = log.events_end();
-        // A replica that starts over gets a new log, which has no `history` until it joins a group. The
-        // replica may have salvaged events from its earlier logs, and a recovery can use them. So if the new
-        // log has no end of its own, report the end of the salvaged events.
-        if log.history.is_none()
-            && let Some(salvaged) = self.salvaged_end
-        {
-            last = last.or(Some(salvaged.last));
-            end = end.or(Some(salvaged.next));
-        }
-        // The replicas estimate how long an election takes from the slowest write time. The cap keeps a hung
-        // disk from raising that estimate without limit.
-        LogSummary { last, end: end.unwrap_or(0), write_time: log.write_time().min(MAX_WRITE_TIME) }
     }
 
     /// Sends a request to this group's replica on another node, and returns the pending reply.
@@ -295,10 +254,14 @@ impl Replica {
         Ok(Origin { link, key: self.key.clone(), history: history.ok_or_else(closed)? })
     }
 
-    /// Returns a message about why the group has no leader with a majority. `others` are the replicas that
-    /// respond.
+    pub(crate) async fn connect_to_leader(&self) -> io::Result<Origin> {
+        self.connect_for_copy(self.leader()?.member.disk, self.history()).await
+    }
+
+    /// Returns why the group has no leader with a majority. `others` are the replicas that respond.
     pub(crate) fn describe_unavailability(&self, members: &Members, others: &[Standing]) -> String {
-        if let Some(rival) = self.leader_of_other_history(others) {
+        let own = self.history();
+        if let Some(rival) = others.iter().find(|it| it.is_leader && own.is_some() && it.history != own) {
             return format!(
                 "`{}` has another history, because it belongs to another cluster or was resolved at the same time; \
                  check `peers`, and run `disruptor cluster resolve` on the server whose events you want to keep",
@@ -306,7 +269,8 @@ impl Replica {
             );
         }
         let problem = self.endpoint.with_causes("too few replicas respond".to_owned());
-        let missing = self.name_missing_voters(members, others);
+        let missing = self.missing_voters(members, others).join(", ");
+        let missing = if missing.is_empty() { "the other servers" } else { &missing };
         if self.has_running_majority(members, others) {
             return format!(
                 "{problem}, although a majority of the servers is connected; check the alerts and the \
@@ -331,25 +295,10 @@ impl Replica {
         })
     }
 
-    /// Returns a leader among `others` whose history (Raft log) differs from this replica's. Returns `None`
-    /// if there is no such leader, or if this replica has no history yet.
-    fn leader_of_other_history<'a>(&self, others: &'a [Standing]) -> Option<&'a Standing> {
-        let own = self.history()?;
-        others.iter().find(|other| other.is_leader && other.history != Some(own))
-    }
-
-    /// Returns the names of the other voters that don't respond or can't vote, as text for a message.
-    /// `others` are the replicas that respond.
-    fn name_missing_voters(&self, members: &Members, others: &[Standing]) -> String {
-        let mut names: Vec<&str> = Vec::new();
-        for (id, member) in members.voting() {
-            // A replica that is in doubt can't vote, because its disk may be an outdated copy.
-            let is_available = id == self.id || others.iter().any(|it| it.replica == id && !it.is_in_doubt);
-            if !is_available {
-                names.push(&member.name);
-            }
-        }
-        if names.is_empty() { "the other servers".to_owned() } else { names.join(", ") }
+    /// Returns the names of the other voters that can't vote, or aren't among the `others` under their ids.
+    pub(super) fn missing_voters(&self, members: &Members, others: &[Standing]) -> Vec<String> {
+        let can_vote = |id| id == self.id || others.iter().any(|it| it.replica == id && !it.is_in_doubt);
+        members.voting().filter(|(id, _)| !can_vote(*id)).map(|(_, voter)| voter.name.clone()).collect()
     }
 
     /// Waits until the vote, the role or the members have changed so that `check` holds.

@@ -1,8 +1,4 @@
 //! Responds to the calls of other nodes.
-//!
-//! A *group* is a Raft group: the replicas of one pipeline, or of the list of pipelines. A *call* is a
-//! request to one replica of a group, and not a service's call. A *history* is the id of a Raft log. A
-//! recovery by an operator begins a new history, which *supersedes* the earlier ones.
 
 use std::io;
 use std::sync::Arc;
@@ -15,11 +11,10 @@ use super::node::Node;
 use super::replica::{Order, Replica, SUPERSEDED, not_leader};
 use crate::raft::decisions::conflict::{lacks_applied_events, lacks_committed_entry};
 use crate::raft::formats::message::{Call, Protocol, Reply, Request};
-use crate::raft::formats::types::{Applied, Ballot, History, Id, Key, Member, ReplicaId, Types, next_index};
+use crate::raft::formats::types::{Applied, Ballot, History, Key, Member, next_index};
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::connect::Incoming;
-use crate::raft::transport::link::Link;
-use crate::raft::transport::origin::Origin;
+use crate::raft::transport::link::{Link, unexpected};
 use crate::raft::world::World;
 
 /// A follower takes no more entries while this many committed bytes wait to be applied.
@@ -58,7 +53,10 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
             Ok(site) => return respond_from_disk(world, link, number, move || site.salvage(history, wanted)),
             Err(error) => refusal(error),
         },
-        Request::GiveUp(key) => allow_dropping_damage(&node, &key).unwrap_or_else(refusal),
+        Request::GiveUp(key) => node.site(&key).map_or_else(refusal, |site| {
+            site.allow_dropping_damage();
+            Reply::Done
+        }),
         // The caller was the leader in `term`, and is reopening its replica. Record that, so that the caller
         // gets a short time to win the next election.
         Request::Returning(key, term) => {
@@ -70,40 +68,20 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
         Request::IsLeaving => refusal("it stays"),
         Request::Seeds => Reply::Seeds(node.endpoint.dial_seeds().await),
         Request::Groups => Reply::Groups(node.undeleted_groups().await),
-        Request::Group(key, history, call) => match (replica_for_call(&node, &key, history, &call), call) {
-            (Err(refused), _) => refused,
-            (Ok(replica), Call::Fetch(fetch)) => {
-                let machine = replica.machine.clone();
-                return respond_from_disk(world, link, number, move || machine.fetch(fetch));
+        Request::Group(key, history, call) => {
+            let admitted =
+                node.replica(&key).map_err(refusal).and_then(|it| it.admit_call(history, &call).map(|()| it));
+            match (admitted, call) {
+                (Err(refused), _) => refused,
+                (Ok(replica), Call::Fetch(fetch)) => {
+                    let machine = replica.machine.clone();
+                    return respond_from_disk(world, link, number, move || machine.fetch(fetch));
+                }
+                (Ok(replica), call) => replica.respond(&node, &caller, call).await.unwrap_or_else(refusal),
             }
-            (Ok(replica), call) => replica.respond(&node, &caller, call).await.unwrap_or_else(refusal),
-        },
+        }
     };
     link.send(number, &reply);
-}
-
-/// During an operator's recovery, allows this node's replica of a group to drop damaged data that no other
-/// replica has, so that it can open.
-fn allow_dropping_damage(node: &Node, key: &Key) -> io::Result<Reply> {
-    node.site(key)?.allow_dropping_damage();
-    Ok(Reply::Done)
-}
-
-/// Returns this node's replica of a group if it may take the call, and otherwise the reply to send instead.
-fn replica_for_call(
-    node: &Node,
-    key: &Key,
-    theirs: Option<History>,
-    call: &Call,
-) -> Result<Arc<Replica>, Reply> {
-    let replica = node.replica(key).map_err(refusal)?;
-    replica.admit_call(theirs, call)?;
-    Ok(replica)
-}
-
-/// Refuses a call unless both replicas have a history, and it is the same one.
-fn require_same_history(own: Option<History>, theirs: Option<History>) -> Result<(), Reply> {
-    if own.is_some() && own == theirs { Ok(()) } else { Err(refusal("the replica has another history")) }
 }
 
 /// Reads, encodes and sends a large reply in a blocking job. All groups share the current thread, so reading
@@ -121,55 +99,24 @@ fn respond_from_disk(
 }
 
 impl Replica {
-    /// Decides whether this replica takes a call. The error is the reply that refuses it.
-    ///
-    /// A `History` is the id of a Raft log, and `theirs` is the caller's. Most calls require equal histories.
+    /// Decides whether this replica takes a call from one with the history `theirs`. The error is the reply.
     fn admit_call(&self, theirs: Option<History>, call: &Call) -> Result<(), Reply> {
-        let own = self.history();
-        match call {
-            // `Survey` asks for this replica's history, and `Resolve` replaces it, so `theirs` may differ.
-            Call::Survey { .. } | Call::Resolve => Ok(()),
-            Call::Raft(to, _) => {
-                self.refuse_if_superseded(own, theirs)?;
-                self.require_own_id(*to)?;
-                self.refuse_if_in_doubt()?;
-                // A replica without a history adopts the caller's. That is safe, because the caller has
-                // addressed this replica by its id, `to`. Only a group that has it as a member knows that id.
-                if let (None, Some(callers_history)) = (own, theirs) {
-                    let adopted = self.machine.log.adopt(callers_history);
-                    return require_same_history(Some(adopted), theirs);
-                }
-                require_same_history(own, theirs)
+        let mut own = self.history();
+        match (call, own.zip(theirs)) {
+            // These ask for the history, and replace it.
+            (Call::Survey { .. } | Call::Resolve, _) => return Ok(()),
+            (_, Some((own, theirs))) if own.supersedes(theirs) => return Err(Reply::Superseded),
+            (_, Some((own, theirs))) if theirs.supersedes(own) => {
+                self.order(SUPERSEDED);
+                return Err(refusal("the replica is about to join this history"));
             }
-            _ => {
-                self.refuse_if_superseded(own, theirs)?;
-                require_same_history(own, theirs)
-            }
+            (Call::Raft(to, _), _) if *to != self.id => return Err(refusal("that replica no longer exists")),
+            (Call::Raft(..), _) if self.is_in_doubt() => return Err(refusal("the replica's disk is a copy")),
+            // Only a group that has this replica as a member knows its id.
+            (Call::Raft(..), None) => own = own.or_else(|| Some(self.machine.log.adopt(theirs?))),
+            _ => {}
         }
-    }
-
-    /// Refuses a call if this replica's Raft log (`own`) has replaced the caller's (`theirs`), or vice versa.
-    fn refuse_if_superseded(&self, own: Option<History>, theirs: Option<History>) -> Result<(), Reply> {
-        let (Some(own), Some(theirs)) = (own, theirs) else { return Ok(()) };
-        if own.supersedes(theirs) {
-            return Err(Reply::Superseded);
-        }
-        if theirs.supersedes(own) {
-            // Make this replica reopen with a new id and an empty log.
-            self.order(SUPERSEDED);
-            return Err(refusal("the replica is about to join this history"));
-        }
-        Ok(())
-    }
-
-    /// Refuses a message of Raft for another id, such as one that this replica had before it started over.
-    fn require_own_id(&self, to: ReplicaId) -> Result<(), Reply> {
-        if to == self.id { Ok(()) } else { Err(refusal("that replica no longer exists")) }
-    }
-
-    /// Refuses a message of Raft while this node's disk may be an outdated copy that lacks votes or entries.
-    fn refuse_if_in_doubt(&self) -> Result<(), Reply> {
-        if self.is_in_doubt() { Err(refusal("the replica's disk is a copy")) } else { Ok(()) }
+        if own.is_some() && own == theirs { Ok(()) } else { Err(refusal("the replica has another history")) }
     }
 
     /// Responds to a call of another node, or of this one.
@@ -202,7 +149,7 @@ impl Replica {
             Call::WatchLag(follower) => Box::pin(self.hold_lag_watch(follower)).await?,
             Call::Remove(name) => Box::pin(self.remove_voter(&name)).await?,
             // A fetch from another node doesn't get here: the free function `respond` passes it to a job.
-            Call::Fetch(fetch) => self.machine.unblock(|machine| machine.fetch(fetch)).await?,
+            Call::Fetch(_) => return Err(unexpected()),
         })
     }
 
@@ -226,56 +173,13 @@ impl Replica {
 
     /// Whether this follower's backlog is small enough for it to take more entries.
     fn has_room_for_entries(&self) -> bool {
-        if self.unapplied_bytes() >= MAX_UNAPPLIED_BYTES {
-            return false;
-        }
-        // While the disk is full, the events stay in memory, so only a few more are taken.
-        let has_disk_room = self.report.borrow().has_room;
-        has_disk_room || self.machine.stream.unwritten_bytes() < MAX_UNSTORED_BYTES
-    }
-
-    /// Returns the size of the entries that are committed, but not applied yet.
-    fn unapplied_bytes(&self) -> u64 {
         let applied = self.machine.state().applied.last;
         let log = self.machine.log.state();
-        // `bytes_from` counts up to the log's end, so the difference covers `applied` to `committed`.
-        let after_applied = log.bytes_from(next_index(applied));
-        let after_committed = log.bytes_from(next_index(log.committed));
-        after_applied.saturating_sub(after_committed)
-    }
-
-    /// Converts a candidate's request for a vote into openraft's type. `is_transfer` says that a leader is
-    /// handing over to the candidate.
-    fn vote_request(&self, candidate: Ballot, last: Option<Id>, is_transfer: bool) -> VoteRequest<Types> {
-        let own = self.vote();
-        // openraft refuses to vote while the current leader's lease lasts. For a handover, end that lease by
-        // putting this replica's current vote in `leadership_transfer_from`.
-        //
-        // But keep the lease if this replica has already reached the candidate's term. It then follows a
-        // newer leader than the one that is handing over.
-        let ends_lease = is_transfer && own.term < candidate.term;
-        VoteRequest {
-            vote: candidate.into(),
-            last_log_id: last.map(Into::into),
-            leadership_transfer_from: if ends_lease { Some(own.into()) } else { None },
-        }
-    }
-
-    /// Asks openraft for this replica's vote or pre-vote, and returns the reply for the candidate.
-    async fn respond_to_candidate(
-        &self,
-        request: VoteRequest<Types>,
-        is_pre_vote: bool,
-    ) -> io::Result<Reply> {
-        let response = if is_pre_vote {
-            Box::pin(self.raft.pre_vote(request)).await
-        } else {
-            Box::pin(self.raft.vote(request)).await
-        };
-        let response = response.map_err(io::Error::other)?;
-        let vote = response.vote.into();
-        let last = response.last_log_id.map(Into::into);
-        Ok(Reply::Voted { vote, last, is_granted: response.vote_granted })
+        let unapplied =
+            log.bytes_from(next_index(applied)).saturating_sub(log.bytes_from(next_index(log.committed)));
+        drop(log);
+        unapplied < MAX_UNAPPLIED_BYTES
+            && (self.report.borrow().has_room || self.machine.stream.unwritten_bytes() < MAX_UNSTORED_BYTES)
     }
 
     /// Returns the reason if the message brings entries or a snapshot that the replica can't take now.
@@ -303,18 +207,6 @@ impl Replica {
         lacks_committed_entry(message, vote, committed)
     }
 
-    /// Whether the sender of a snapshot lacks events that this replica has applied, or has others in their
-    /// place. `vote` is the sender's.
-    async fn conflicts_with_events(&self, origin: &Origin, vote: Ballot, snapshot: &Applied) -> bool {
-        // A former leader's events don't count. openraft ignores its snapshot.
-        let own_vote = self.machine.log.state().vote;
-        if Some(vote) < own_vote {
-            return false;
-        }
-        let has_fewer_events = lacks_applied_events(snapshot, &self.machine.state().applied);
-        has_fewer_events || origin.contradicts(&self.machine).await
-    }
-
     /// Makes this replica take a new id, and returns the reply for a leader that lacks committed entries. The
     /// replica then joins the group again, which moves its events aside if they differ from the leader's.
     fn rejoin_after_conflict(&self) -> Reply {
@@ -327,7 +219,9 @@ impl Replica {
     async fn install_snapshot(&self, leader: &Member, vote: Ballot, applied: Applied) -> io::Result<Reply> {
         let origin = self.connect_for_copy(leader.disk, self.history()).await?;
         // The copy only appends events, so it would hide a conflict among the earlier ones.
-        if self.conflicts_with_events(&origin, vote, &applied).await {
+        // A former leader's events don't count, because openraft ignores its snapshot.
+        let lacks_events = lacks_applied_events(&applied, &self.machine.state().applied);
+        if vote >= self.vote() && (lacks_events || origin.contradicts(&self.machine).await) {
             return Ok(self.rejoin_after_conflict());
         }
         // Another snapshot may have arrived during the waits above.
@@ -367,7 +261,23 @@ impl Replica {
                 }
             }
             Protocol::Vote { vote, last, is_transfer, is_pre_vote } => {
-                self.respond_to_candidate(self.vote_request(vote, last, is_transfer), is_pre_vote).await?
+                // A handover ends the leader's lease, during which openraft refuses to vote. But a replica that
+                // has reached the candidate's term follows a newer leader than the one that is handing over.
+                let own = self.vote();
+                let leadership_transfer_from = (is_transfer && own.term < vote.term).then(|| own.into());
+                let request = VoteRequest {
+                    vote: vote.into(),
+                    last_log_id: last.map(Into::into),
+                    leadership_transfer_from,
+                };
+                let response = if is_pre_vote {
+                    Box::pin(self.raft.pre_vote(request)).await
+                } else {
+                    Box::pin(self.raft.vote(request)).await
+                };
+                let response = response.map_err(io::Error::other)?;
+                let last = response.last_log_id.map(Into::into);
+                Reply::Voted { vote: response.vote.into(), last, is_granted: response.vote_granted }
             }
             Protocol::Transfer { vote, to, last } => {
                 let request = TransferLeaderRequest::new(vote.into(), to, last.map(Into::into));

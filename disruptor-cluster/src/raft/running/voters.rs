@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use disruptor_engine::{Sequence, lock};
+use disruptor_engine::lock;
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -13,7 +13,7 @@ use super::node::Node;
 use super::replica::Replica;
 use crate::raft::decisions::voters::{Facts, MAX_ABSENCE, Present};
 use crate::raft::formats::message::Reply;
-use crate::raft::formats::types::{Key, Member, Members, ReplicaId, next_index};
+use crate::raft::formats::types::{Key, ReplicaId, next_index};
 use crate::raft::transport::watchers::Watcher;
 
 /// How often the leader looks at a learner that is catching up, and at a member that is absent.
@@ -42,98 +42,59 @@ impl Replica {
         Some(absent_since.elapsed())
     }
 
-    /// Checks the group's members in a loop, and makes each change that `Facts::plan` asks for. Runs for as
-    /// long as the replica leads.
+    /// Makes each change of the members that `Facts::plan` asks for, for as long as the replica leads.
     pub(crate) async fn keep_updating_voters(self: Arc<Self>, node: Arc<Node>) {
         let mut watchers = self.watchers.subscribe();
         let leading_since = Instant::now();
-        // While the loop waits for a learner (a member without a vote) to catch up, this holds `committed`
-        // from the previous iteration.
-        let mut committed_at_last_check: Option<u64> = None;
-        loop {
-            let members = self.members();
+        let is_list = self.key == Key::LIST;
+        // In a busy group, a learner always lags a little. So it only has to reach the last check's commit.
+        let mut last_committed = None;
+        // openraft allows no further change to a leader that has removed itself.
+        while let members = self.members()
+            && members.is_voter(self.id)
+        {
+            // A pipeline copies a change of the list's voters only once that is complete.
+            let list = node.replica(&Key::LIST).ok().map(|it| it.committed_members());
+            let list = list.as_ref().filter(|it| !is_list && it.voters.len() == 1);
             let log_ends = self.known_log_ends();
-            if !members.is_voter(self.id) {
-                // This leader has removed itself, so openraft allows it no further change.
-                return;
-            }
-            let list = settled_list_members(&node).filter(|_| self.key != Key::LIST);
-
             let committed = next_index(self.machine.log.state().committed);
-            let goal = catch_up_goal(committed, committed_at_last_check.take());
-            let has_caught_up = |id| log_ends.get(&id).is_some_and(|end| *end >= goal);
-            let present = self.present_replicas(&watchers.borrow_and_update(), list.as_ref(), has_caught_up);
-
-            let gone = self.gone_members(&members, leading_since);
-            let facts = Facts { members: &members, present: &present, gone, list: list.as_ref() };
-            if let Some(change) = facts.plan() {
-                self.make_planned_change(change).await;
-            } else if has_staying_learner(&members, &present) {
-                // A learner may be catching up, so poll its progress.
-                committed_at_last_check = Some(committed);
+            let goal = last_committed.take().unwrap_or(committed).max(1);
+            let own = Present { member: self.endpoint.member(), may_vote: true, leaves: false };
+            let mut present = BTreeMap::from([(self.id, own)]);
+            for (id, Watcher { member, report, .. }) in
+                watchers.borrow_and_update().iter().filter(|(_, it)| it.is_present())
+            {
+                let may_vote = report.is_complete
+                    && log_ends.get(id).is_some_and(|end| *end >= goal)
+                    && (is_list || list.is_some_and(|it| it.has_voter_on(member)));
+                present.insert(*id, Present { member: member.clone(), may_vote, leaves: report.leaves });
+            }
+            let absence = |id: &ReplicaId| self.absence(*id, leading_since);
+            let gone = members.all.keys().copied().filter(|id| absence(id) >= Some(MAX_ABSENCE)).collect();
+            if let Some(change) = (Facts { members: &members, present: &present, gone, list }).plan() {
+                tracing::info!(
+                    node = self.endpoint.settings.node,
+                    group = self.key.name,
+                    ?change,
+                    "changing the members"
+                );
+                if Box::pin(self.raft.change_membership(change, KEEPS_REMOVED_AS_LEARNERS)).await.is_err() {
+                    sleep(LEARNER_INTERVAL).await;
+                }
+            } else if present.iter().any(|(id, it)| !it.leaves && !members.is_voter(*id)) {
+                last_committed = Some(committed);
                 sleep(LEARNER_INTERVAL).await;
             } else {
-                // There is nothing to do until `watchers` changes, or a member has been absent long enough to
-                // count as gone.
-                let _ = timeout(self.time_to_next_check(&members, leading_since), watchers.changed()).await;
+                // Nothing signals the moment at which an absent member counts as gone.
+                let is_any_absent = members.all.keys().any(|id| absence(id).is_some());
+                let pause = if is_any_absent {
+                    ABSENCE_INTERVAL.max(self.turns.idle_interval())
+                } else {
+                    Duration::MAX
+                };
+                let _ = timeout(pause, watchers.changed()).await;
             }
         }
-    }
-
-    /// Returns the members that have been absent for `MAX_ABSENCE` since this leader began to lead.
-    fn gone_members(&self, members: &Members, since: Instant) -> BTreeSet<ReplicaId> {
-        let is_gone = |id: &ReplicaId| self.absence(*id, since).is_some_and(|time| time >= MAX_ABSENCE);
-        members.all.keys().copied().filter(is_gone).collect()
-    }
-
-    /// Has openraft make the change. After an error, this only pauses: the caller then makes a new plan,
-    /// based on the members as they are by then.
-    async fn make_planned_change(&self, change: ChangeMembers<ReplicaId, Member>) {
-        tracing::info!(
-            node = self.endpoint.settings.node,
-            group = self.key.name,
-            ?change,
-            "changing the members"
-        );
-        if Box::pin(self.raft.change_membership(change, KEEPS_REMOVED_AS_LEARNERS)).await.is_err() {
-            sleep(LEARNER_INTERVAL).await;
-        }
-    }
-
-    /// Returns how long the leader may sleep before it checks the members again.
-    fn time_to_next_check(&self, members: &Members, leading_since: Instant) -> Duration {
-        // An absent member counts as gone after `MAX_ABSENCE`. Nothing signals that moment, so poll for it.
-        let is_any_absent = members.all.keys().any(|id| self.absence(*id, leading_since).is_some());
-        if is_any_absent {
-            // On a node with many groups, `idle_interval` is longer, so that the node wakes up less often.
-            ABSENCE_INTERVAL.max(self.turns.idle_interval())
-        } else {
-            Duration::MAX
-        }
-    }
-
-    /// Returns this leader and the replicas that follow it now, each with whether it may vote, and whether it
-    /// wants to leave.
-    fn present_replicas(
-        &self,
-        watchers: &BTreeMap<ReplicaId, Watcher>,
-        list: Option<&Members>,
-        has_caught_up: impl Fn(ReplicaId) -> bool,
-    ) -> BTreeMap<ReplicaId, Present> {
-        let own = Present { member: self.endpoint.member(), may_vote: true, leaves: false };
-        let mut present = BTreeMap::from([(self.id, own)]);
-        for (id, watcher) in watchers.iter().filter(|(_, it)| it.is_present()) {
-            // A server votes in a pipeline's group only once it votes in the list's.
-            let is_allowed_by_list =
-                self.key == Key::LIST || list.is_some_and(|it| it.has_voter_on(&watcher.member));
-            // `is_complete` says that the application has all the data that it keeps beside the stream.
-            let may_vote = watcher.report.is_complete && has_caught_up(*id) && is_allowed_by_list;
-            present.insert(
-                *id,
-                Present { member: watcher.member.clone(), may_vote, leaves: watcher.report.leaves },
-            );
-        }
-        present
     }
 
     /// Keeps `surveyed_ids` up to date while this follower is behind its leader. Runs for as long as the
@@ -148,43 +109,39 @@ impl Replica {
         loop {
             // Without a leader, keep the value that the last leader has reported.
             leader_end = following.borrow_and_update().end().unwrap_or(leader_end);
-            let is_behind = self.machine.stream.committed() < leader_end;
-            if is_behind {
-                // Wait first, so that a short lag causes no survey. `renew_surveyed_ids` skips the survey if
-                // the follower has caught up by then.
-                sleep(SURVEY_INTERVAL.max(self.turns.idle_interval())).await;
-                self.renew_surveyed_ids(leader_end).await;
-            } else {
+            let is_behind = || self.machine.stream.committed() < leader_end;
+            if !is_behind() {
                 lock(&self.surveyed_ids).clear();
                 following.changed().await.expect("the replica has the sender");
+                continue;
+            }
+            // A short lag causes no survey.
+            sleep(SURVEY_INTERVAL.max(self.turns.idle_interval())).await;
+            if is_behind() {
+                let others = self.survey().await;
+                *lock(&self.surveyed_ids) = others.iter().map(|it| (it.member.disk, it.replica)).collect();
             }
         }
     }
 
-    /// Fills `surveyed_ids` from a new survey, or empties it if this replica has reached `leader_end` by now.
-    async fn renew_surveyed_ids(&self, leader_end: Sequence) {
-        let is_behind = self.machine.stream.committed() < leader_end;
-        let others = if is_behind { self.survey().await } else { Vec::new() };
-        *lock(&self.surveyed_ids) = others.iter().map(|it| (it.member.disk, it.replica)).collect();
-    }
-
-    /// Returns the names of the voters, according to the committed members. Leaves out the servers that are
-    /// known to have lost their replicas.
+    /// Returns the names of the committed voters, except those that are being added or removed, or are known to
+    /// have lost their replicas.
     pub(crate) fn voter_names(&self) -> Vec<String> {
-        let committed = self.committed_members();
-        let latest = self.members();
-        let own = self.endpoint.member();
+        let (committed, latest, own) = (self.committed_members(), self.members(), self.endpoint.member());
+        let peers = &self.endpoint.peers;
+        let learners =
+            || latest.all.iter().filter(|(id, _)| !latest.is_voter(**id)).map(|(_, learner)| learner);
         let mut names = BTreeSet::new();
         for (id, voter) in committed.voting() {
-            // `voters` is a list of sets, because Raft has an old and a new set during a change. A voter that
-            // is being added or removed is missing from one of the sets, and doesn't count.
             let is_settled = committed.voters.iter().chain(&latest.voters).all(|voters| voters.contains(&id));
-            if !is_settled {
-                continue;
-            }
-            if id == self.id {
+            let has_new_replica = lock(&self.surveyed_ids).get(&voter.disk).is_some_and(|other| *other != id)
+                || learners().any(|it| it.disk == voter.disk);
+            let has_new_disk = peers.connected_by_disk(voter.disk).is_err()
+                && (peers.connected_by_name(&voter.name).is_some()
+                    || learners().any(|it| it.name == voter.name));
+            if is_settled && id == self.id {
                 names.insert(own.name.clone());
-            } else if !self.is_voter_replaced(id, voter, &own, &latest) {
+            } else if is_settled && !voter.is_same_server(&own) && !has_new_replica && !has_new_disk {
                 names.insert(voter.name.clone());
             }
         }
@@ -197,28 +154,6 @@ impl Replica {
         let all = self.committed_members().all.into_iter().chain(self.members().all);
         let names = all.map(|(id, member)| if id == self.id { own.name.clone() } else { member.name });
         BTreeSet::from_iter(names).into_iter().collect()
-    }
-
-    /// Whether the server `voter` is known to have replaced its replica `id` with another replica.
-    ///
-    /// `own` is this server, and `id` is never the id of its current replica. `latest` are the newest
-    /// members, which may not be committed yet.
-    fn is_voter_replaced(&self, id: ReplicaId, voter: &Member, own: &Member, latest: &Members) -> bool {
-        // `surveyed_ids` maps each other server's disk to the replica id that the server has last reported.
-        let has_reported_other_id =
-            lock(&self.surveyed_ids).get(&voter.disk).is_some_and(|other| *other != id);
-        let is_name_in_use = self.endpoint.peers.connected_by_name(&voter.name).is_some()
-            || learners(latest).any(|learner| learner.name == voter.name);
-        // `voter` is this server, so `id` is one of its earlier replicas.
-        if voter.is_same_server(own) {
-            return true;
-        }
-        // `voter` has a new replica on the same disk. A new replica joins as a learner, without a vote.
-        if has_reported_other_id || learners(latest).any(|learner| learner.disk == voter.disk) {
-            return true;
-        }
-        // `voter` has a new disk: its name is still in use, but no connected peer has the old disk.
-        is_name_in_use && self.endpoint.peers.connected_by_disk(voter.disk).is_err()
     }
 
     /// On the leader of the list of pipelines, removes the server with this name from the voters. Fails if
@@ -235,34 +170,4 @@ impl Replica {
         removing.await.map_err(io::Error::other)?;
         Ok(Reply::Sequence(self.machine.stream.committed()))
     }
-}
-
-/// Returns the committed members of the list of pipelines. Returns `None` if the list isn't open, or is
-/// changing its voters. A pipeline thus copies a change of voters only once the list has completed it.
-fn settled_list_members(node: &Node) -> Option<Members> {
-    let members = node.replica(&Key::LIST).ok()?.committed_members();
-    // `voters` is a list of sets. During a change, it has both the old set and the new one.
-    (members.voters.len() == 1).then_some(members)
-}
-
-/// Returns how many entries a learner needs to count as caught up. `committed` is the number of committed
-/// entries now, and `committed_at_last_check` is that number when the leader last checked the learner.
-fn catch_up_goal(committed: u64, committed_at_last_check: Option<u64>) -> u64 {
-    // In a busy group, a learner always lags a little, so it only has to reach the earlier number.
-    let goal = match committed_at_last_check {
-        Some(committed_earlier) => committed_earlier.min(committed),
-        None => committed,
-    };
-    // Even before the first commit, a learner needs one entry.
-    goal.max(1)
-}
-
-/// Whether a replica that is present, and isn't leaving, has no vote yet.
-fn has_staying_learner(members: &Members, present: &BTreeMap<ReplicaId, Present>) -> bool {
-    present.iter().any(|(id, it)| !it.leaves && !members.is_voter(*id))
-}
-
-/// Returns the members that have no vote.
-fn learners(members: &Members) -> impl Iterator<Item = &Member> {
-    members.all.iter().filter(move |(id, _)| !members.is_voter(**id)).map(|(_, member)| member)
 }

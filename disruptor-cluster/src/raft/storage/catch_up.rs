@@ -130,15 +130,8 @@ impl Shared {
             ));
         }
         // Wait for the previous page only now, so that the journal could write it while this one was fetched.
-        self.flush_earlier_pages(batch.first(), leader_oldest)?;
-        self.stream.commit(batch).map_err(io::Error::other)
-    }
-
-    /// Waits until the journal has the events before `end`. Fails after `ROOM_TIMEOUT`, or if the replica
-    /// closes. `leader_oldest` is the first event that the leader still has.
-    fn flush_earlier_pages(&self, end: Sequence, leader_oldest: Sequence) -> io::Result<()> {
         let started = Instant::now();
-        while !self.stream.flush(end) {
+        while !self.stream.flush(batch.first()) {
             if started.elapsed() >= ROOM_TIMEOUT || self.state().is_closed {
                 return Err(io::Error::other("the journal doesn't take the leader's events"));
             }
@@ -146,10 +139,9 @@ impl Shared {
             // events that the leader has removed, even if a consumer group, or a consumer without a saved
             // state, still needs them.
             self.stream.release_before(leader_oldest);
-            let retry_pause = ROOM_TIMEOUT / 100;
-            std::thread::sleep(retry_pause);
+            std::thread::sleep(ROOM_TIMEOUT / 100);
         }
-        Ok(())
+        self.stream.commit(batch).map_err(io::Error::other)
     }
 
     /// Overwrites the consumers' positions and saved states with the leader's, and removes the consumers that

@@ -5,9 +5,8 @@
 //! generation than the replica's. Otherwise a lost server that comes back with the forgotten generation would
 //! replace the new history. A history of generation 0 needs no mark, because each recovery comes after it.
 
-use std::fs;
-use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::{fs, io};
 
 use disruptor_engine::files;
 
@@ -16,9 +15,6 @@ use crate::raft::formats::types::History;
 use crate::replication::repair::is_broken_file;
 
 const PREFIX: &str = "history-";
-
-/// `files::replace` adds this to the name of its temporary file.
-const UNFINISHED_SUFFIX: &str = ".unfinished";
 
 fn name_of(history: History) -> String {
     let History { cluster, generation, fork } = history;
@@ -35,61 +31,32 @@ fn parse(name: &str) -> Option<History> {
     })
 }
 
-/// Returns the names of the history marks in Raft's directory. This includes the temporary file of any mark
-/// whose creation a crash has interrupted.
-fn list(raft: &Path) -> io::Result<Vec<String>> {
-    match try_list(raft) {
+/// Returns the histories that are marked in Raft's directory. A crash in `write` can leave two.
+fn list(raft: &Path) -> io::Result<Vec<History>> {
+    let names = fs::read_dir(raft)
+        .and_then(|entries| entries.map(|it| Ok(it?.file_name())).collect::<io::Result<Vec<_>>>());
+    match names {
         // A damaged directory must not keep the replica from opening, or from taking part in a recovery.
-        Err(error) if error.kind() == ErrorKind::NotFound || is_broken_file(&error) => Ok(Vec::new()),
-        listed => listed,
+        Err(error) if is_broken_file(&error) => Ok(Vec::new()),
+        names => Ok(names?.iter().filter_map(|name| parse(name.to_str()?)).collect()),
     }
 }
 
-fn try_list(raft: &Path) -> io::Result<Vec<String>> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(raft)? {
-        let name = entry?.file_name().to_string_lossy().into_owned();
-        let finished_name = name.strip_suffix(UNFINISHED_SUFFIX).unwrap_or(&name);
-        if parse(finished_name).is_some() {
-            names.push(name);
-        }
-    }
-    Ok(names)
-}
-
-/// Returns the history that is marked in Raft's directory, if there is one.
 pub(super) fn read(raft: &Path) -> io::Result<Option<History>> {
-    let names = list(raft)?;
-    // A crash in `write` can leave the previous mark beside the new one.
-    Ok(names.iter().filter_map(|name| parse(name)).max_by_key(|history| history.generation))
+    Ok(list(raft)?.into_iter().max_by_key(|history| history.generation))
 }
 
-/// Records which Raft log (history) the replica's events come from, as given by `past`. The record is a
-/// *mark*: an empty file in the directory `raft`, named after the history. All other marks are removed.
+/// Marks the history from which the replica's events come, and removes all other marks.
 pub(super) fn write(raft: &Path, past: Past) -> io::Result<()> {
-    let wanted = match past.history() {
-        // Only a history that an operator's recovery has begun needs a mark. Any other has generation 0.
-        Some(history) if history.generation > 0 => Some(name_of(history)),
-        _ => None,
-    };
+    let wanted = past.history().filter(|history| history.generation > 0);
     let existing = list(raft)?;
-    if let Some(name) = &wanted
-        && !existing.contains(name)
-    {
-        files::replace(&raft.join(name), b"")?;
+    if let Some(history) = wanted.filter(|it| !existing.contains(it)) {
+        files::replace(&raft.join(name_of(history)), b"")?;
     }
-    for name in existing {
-        if Some(&name) == wanted.as_ref() {
-            continue;
-        }
-        match fs::remove_file(raft.join(name)) {
-            // `existing` can list a temporary file that a crash has left. `files::replace` above may have
-            // reused that file, and renamed it.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            removed => removed?,
-        }
-    }
-    Ok(())
+    existing
+        .into_iter()
+        .filter(|it| Some(*it) != wanted)
+        .try_for_each(|it| fs::remove_file(raft.join(name_of(it))))
 }
 
 #[cfg(test)]
@@ -112,9 +79,9 @@ mod tests {
         fs::create_dir(&operators_own).expect("created");
 
         write(raft, Past::Raft(first)).expect("written");
-        assert_eq!(list(raft).expect("listed"), [name_of(first)]);
+        assert_eq!(list(raft).expect("listed"), [first]);
         write(raft, Past::Raft(second)).expect("written");
-        assert_eq!(list(raft).expect("listed"), [name_of(second)]);
+        assert_eq!(list(raft).expect("listed"), [second]);
         write(raft, Past::Raft(founded)).expect("written");
         assert_eq!(read(raft).expect("listed"), None);
         assert!(operators_own.exists());

@@ -95,26 +95,12 @@ impl Lineage {
     /// Whether this disk may have produced the stamp `seen`, which a peer has received under this disk's id.
     /// If not, another disk with the same id has produced it, and this disk is an outdated copy.
     fn includes(&self, seen: Stamp) -> bool {
-        self.is_of_current_boot(seen) || self.has_reached(seen) || self.is_too_old_to_tell(seen)
-    }
-
-    /// Whether the stamp `seen` is from the same start (`boot`) of the node as this lineage's latest stamp,
-    /// and at most a little ahead of it.
-    fn is_of_current_boot(&self, seen: Stamp) -> bool {
         let current = self.stamp();
-        // A node sends its `Lineage` when a connection opens. Meanwhile it keeps sending newer stamps in
-        // pings, which can arrive first. So `seen` may be slightly ahead.
+        // A greeting can be overtaken by the node's later pings.
         seen.boot == current.boot && seen.count <= current.count + MAX_OVERTAKING_STAMPS
-    }
-
-    /// Whether the stamp's boot is one of this disk's, and has counted at least as far as the stamp.
-    fn has_reached(&self, seen: Stamp) -> bool {
-        self.boots.iter().any(|last| last.boot == seen.boot && last.count >= seen.count)
-    }
-
-    /// Whether the stamp may be from a boot that was dropped because the list of boots is full.
-    fn is_too_old_to_tell(&self, seen: Stamp) -> bool {
-        self.boots.len() == MAX_BOOTS && seen.count < self.boots[0].count
+            || self.boots.iter().any(|last| last.boot == seen.boot && last.count >= seen.count)
+            // Its boot may have been dropped from the full list.
+            || self.boots.len() == MAX_BOOTS && seen.count < self.boots[0].count
     }
 }
 
@@ -127,18 +113,14 @@ struct Stored {
 }
 
 impl Stored {
-    /// Returns `None` if the file is missing or damaged. The disk then gets a new id, which is always safe.
-    fn read(path: &Path) -> io::Result<Option<Self>> {
-        match read_file::<Self>(path) {
-            Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(None),
-            read => read,
-        }
-    }
-
     /// Records a new start (boot) of the node in the file at `path`, and returns the contents that the node
     /// goes on with. `birth` is the directory's creation time.
     fn add_boot(path: &Path, birth: Option<u64>) -> io::Result<Self> {
-        let previous = Self::read(path)?;
+        let previous = match read_file::<Self>(path) {
+            // The disk then gets a new id, which is always safe.
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => None,
+            read => read?,
+        };
         let new_disk = Self { lineage: Lineage::new(), birth, seen: BTreeMap::new() };
         let mut next = previous.clone().unwrap_or(new_disk);
         next.lineage.reboot();
@@ -188,7 +170,7 @@ pub(crate) struct Identity {
     /// Wakes `keep_stamping`, so that it writes the file before its interval is over.
     write_now: Notify,
     /// When the running write began.
-    pub(crate) writing_since: Mutex<Option<Instant>>,
+    writing_since: Mutex<Option<Instant>>,
     _lock: File,
 }
 
@@ -245,6 +227,11 @@ impl Identity {
 
     pub(crate) fn id(&self) -> DiskId {
         *self.disk.borrow()
+    }
+
+    /// Returns for how long the running write has taken.
+    pub(crate) fn stall(&self) -> Option<Duration> {
+        lock(&self.writing_since).map(|start| start.elapsed())
     }
 
     pub(crate) fn lineage(&self) -> Lineage {

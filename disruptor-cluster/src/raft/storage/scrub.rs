@@ -78,8 +78,7 @@ impl Site {
             report(format!("{} was damaged, and is rewritten", machine.checkpoint_path.display()));
         }
         self.rewrite_replica_file_if_damaged(report)?;
-        let is_replica_file_missing = matches!(ReplicaFile::read(&self.directory), Ok(None));
-        if is_replica_file_missing {
+        if let Ok(None) = ReplicaFile::read(&self.directory) {
             ReplicaFile::create(&self.directory, self.key.id)?;
             report(format!("`replica.json` was missing from {}, and is rewritten", self.directory.display()));
         }

@@ -4,12 +4,6 @@
 //! sign that it may have: its directory is a copy, its checkpoint or its log is damaged, or its journal ends
 //! before the checkpoint. The replica keeps its events, and its former log stays for a recovery until the
 //! replica votes again.
-//!
-//! - The *log* is Raft's. The *checkpoint* has the replica's id, its vote, and the last applied entry.
-//! - A *history* is the id of a Raft log. Replicas of different histories exchange no votes or entries.
-//! - A replica's *past* says where its events come from: a local stream, NATS, or a history.
-//! - A *replacement* prepares an empty replica, moves the stream aside, and puts the empty one in its place.
-//! - To *salvage* is to read events from a *former log*, which the replica wrote under an earlier id.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -114,23 +108,14 @@ impl Site {
             return self.open(Repair::Nothing, report);
         }
         let checkpoint = self.load_checkpoint(repair, replica_file.as_ref(), report)?;
-        self.update_history_mark(&checkpoint);
+        // A replica on a full disk must still open. The next opening tries again.
+        if let Err(error) = history_mark::write(&self.raft_directory(), checkpoint.past) {
+            tracing::warn!(group = self.key.name, %error, "cannot mark the replica's history");
+        }
         // Do this after `load_checkpoint` has stored where the stream's events come from. That may be
         // inferred from `replica.json`, and a rewritten file would give the wrong answer.
         self.rewrite_replica_file_if_damaged(&mut |repair| report(Line::Repair(repair)))?;
         self.open_from(checkpoint, report)
-    }
-
-    /// Updates the file that backs up `checkpoint.past`, in case the checkpoint gets damaged. The file exists
-    /// only if an operator's recovery has begun the Raft log that the events come from.
-    ///
-    /// That file, the history mark, can be outdated after a crash, after the stream was replaced with an
-    /// empty one, or if dd7a798a has written the checkpoint.
-    fn update_history_mark(&self, checkpoint: &Checkpoint) {
-        // Only log a failure, because a replica on a full disk must still open. The next opening tries again.
-        if let Err(error) = history_mark::write(&self.raft_directory(), checkpoint.past) {
-            tracing::warn!(group = self.key.name, %error, "cannot mark the replica's history");
-        }
     }
 
     /// Returns the contents of `replica.json`, or `None` if the file is missing or damaged.
@@ -150,49 +135,32 @@ impl Site {
         replica_file: Option<&ReplicaFile>,
         report: &mut dyn FnMut(Line),
     ) -> io::Result<Checkpoint> {
-        // `inferred` is built from the other files, and is the basis for starting over.
-        let inferred = self.infer_checkpoint(replica_file)?;
-        let (stored, is_damaged) = match read_file::<Checkpoint>(&self.checkpoint_path()) {
-            Ok(stored) => (stored, false),
-            Err(error) if error.kind() == ErrorKind::InvalidData => (None, true),
-            Err(error) => return Err(error),
-        };
-        if let Repair::Forget(reason) = repair {
-            // The replica keeps its events, so keep `past`, which says where they come from.
-            let past = stored.map_or(inferred.past, |stored| stored.past);
-            return self.take_new_id(&Checkpoint { past, ..inferred }, Some(reason), report);
-        }
-        if is_damaged {
-            return self.take_new_id(&inferred, Some("its checkpoint is damaged"), report);
-        }
-        let Some(mut stored) = stored else {
-            // The replica is new, so there is no reason to report.
-            return self.take_new_id(&inferred, None, report);
-        };
-        if is_from_copy(&stored, &inferred) {
-            let reason = "its directory is a copy, or was restored";
-            return self.take_new_id(&Checkpoint { past: stored.past, ..inferred }, Some(reason), report);
-        }
-        if stored.births != inferred.births {
-            // The node's whole directory has a new creation time, so it may be a copy. `Identity` checks
-            // that, and keeps the node's replicas from voting until it knows. So only store the new times.
-            stored.births = inferred.births;
-            self.write_checkpoint(&stored)?;
-        }
-        Ok(stored)
-    }
-
-    /// Builds a checkpoint without reading the stored one, and creates Raft's directory if it is missing.
-    /// `replica_file` has the contents of `replica.json`.
-    fn infer_checkpoint(&self, replica_file: Option<&ReplicaFile>) -> io::Result<Checkpoint> {
-        // `past` says where the stream's events come from.
         let past = self.infer_past(replica_file)?;
         files::create_directories(&self.raft_directory())?;
         let Storage { world, identity, .. } = &*self.storage;
-        let disk = identity.id();
-        // The creation times of the node's directory and of the replica's, which reveal a later copy.
         let births = [identity.birth, world.birth(&self.raft_directory())];
-        Ok(Checkpoint { disk, births, past, ..Checkpoint::default() })
+        let mut inferred = Checkpoint { disk: identity.id(), births, past, ..Checkpoint::default() };
+        let (stored, mut reason) = match read_file::<Checkpoint>(&self.checkpoint_path()) {
+            Err(error) if error.kind() == ErrorKind::InvalidData => (None, Some("its checkpoint is damaged")),
+            read => (read?, None),
+        };
+        if let Repair::Forget(cause) = repair {
+            reason = Some(cause);
+        }
+        if let Some(mut stored) = stored {
+            // The replica keeps its events, and so their past.
+            inferred.past = stored.past;
+            reason = reason
+                .or(is_from_copy(&stored, &inferred).then_some("its directory is a copy, or was restored"));
+            if reason.is_none() {
+                // If the node's whole directory may be a copy, `Identity` decides.
+                if std::mem::replace(&mut stored.births, births) != births {
+                    self.write_checkpoint(&stored)?;
+                }
+                return Ok(stored);
+            }
+        }
+        self.take_new_id(&inferred, reason, report)
     }
 
     /// Returns where the stream's events come from, judging by all files but the checkpoint. `replica_file`
@@ -266,30 +234,6 @@ impl Site {
         if log.state().history.is_some() {
             salvaged_end = None;
         }
-        self.assemble_store(checkpoint, stream, write_ahead, log, salvaged_end)
-    }
-
-    /// Searches the Raft logs of the replica's earlier ids for events that continue the stream, and returns
-    /// where those events end. An operator's recovery may need them.
-    fn find_salvaged_end(&self, checkpoint: &Checkpoint, stream: &Stream) -> io::Result<Option<SalvagedEnd>> {
-        // A replica that has joined a Raft group under its current id needs no events from old logs.
-        if checkpoint.history.is_some() {
-            return Ok(None);
-        }
-        let salvaged = self.salvage_logs(checkpoint.replica, stream.committed())?;
-        Ok(salvaged.map(|it| it.end))
-    }
-
-    /// Builds Raft's state machine on a replica's open stream and log, and returns them as a `Store`.
-    /// `salvaged_end` is the end of any further events that were found in the replica's former logs.
-    fn assemble_store(
-        &self,
-        checkpoint: Checkpoint,
-        stream: Stream,
-        write_ahead: Arc<WriteAhead>,
-        log: Log,
-        salvaged_end: Option<SalvagedEnd>,
-    ) -> io::Result<Store> {
         let source = Source::new(&stream, REPLICATE).map_err(io::Error::other)?;
         // From here on, `Stream::wait_for_notes` waits for a confirmation through this handle.
         let notes = source.watch_notes();
@@ -314,6 +258,17 @@ impl Site {
             other => other,
         };
         Ok(Store { stream, machine, notes, replica, disk, past, salvaged_end })
+    }
+
+    /// Searches the Raft logs of the replica's earlier ids for events that continue the stream, and returns
+    /// where those events end. An operator's recovery may need them.
+    fn find_salvaged_end(&self, checkpoint: &Checkpoint, stream: &Stream) -> io::Result<Option<SalvagedEnd>> {
+        // A replica that has joined a Raft group under its current id needs no events from old logs.
+        if checkpoint.history.is_some() {
+            return Ok(None);
+        }
+        let salvaged = self.salvage_logs(checkpoint.replica, stream.committed())?;
+        Ok(salvaged.map(|it| it.end))
     }
 
     fn open_log(&self, checkpoint: &Checkpoint, stream: &Arc<WriteAhead>) -> io::Result<Log> {
@@ -394,53 +349,33 @@ impl Site {
     /// and its checkpoint is based on `stored`. If that fails, the new files are removed again.
     fn prepare_empty_replica(&self, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
         let prepared = self.raft_directory().join(PREPARED_DIRECTORY);
-        let created = self.create_empty(&prepared, first, stored);
-        if created.is_err() {
-            // If this fails too, the next opening removes the files.
-            let _ = fs::remove_dir_all(&prepared);
-        }
-        created
+        // If the removal fails too, the next opening repeats it.
+        self.in_directory(prepared.clone())
+            .create_empty(first, stored)
+            .inspect_err(|_| drop(fs::remove_dir_all(&prepared)))
     }
 
     /// Undoes or finishes an interrupted replacement of the stream, if there is one. A replacement prepares
     /// an empty replica, moves the old stream aside, and then moves the prepared replica into its place.
     fn undo_or_finish_replacement(&self, report: &mut dyn FnMut(Line)) -> io::Result<()> {
-        // Check for files, and not for the directory: after the old stream has moved aside, the application
-        // may have created an empty directory here.
-        let is_stream_in_place = has_entries(&self.directory)?;
-        if is_stream_in_place {
-            // The old replica stays, and may vote again. The prepared replica has a copy of the earlier vote,
-            // so a later switch to it would forget the newer one. So discard the prepared replica.
+        // After the old stream has moved aside, the application may have created an empty directory here.
+        if has_entries(&self.directory)? {
             return self.discard_prepared_replica();
         }
-        self.finish_replacement(report)
-    }
-
-    /// Finishes a replacement that was interrupted after it had moved the old stream aside. Does nothing
-    /// unless the prepared empty replica is still inside the old stream's directory.
-    fn finish_replacement(&self, report: &mut dyn FnMut(Line)) -> io::Result<()> {
         let Some(aside) = try_moved_aside(&self.directory)?.pop() else { return Ok(()) };
-        let prepared = self.in_directory(aside.join(RAFT_DIRECTORY).join(PREPARED_DIRECTORY));
-        let Some(replica) = prepared.read_replica_id()? else { return Ok(()) };
-        // Make the old stream's move durable before its log is taken out. Otherwise a crash could bring the
-        // old stream back without its log.
+        let replica =
+            match self.in_directory(aside.join(RAFT_DIRECTORY).join(PREPARED_DIRECTORY)).read_checkpoint() {
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => {
+                    return Ok(());
+                }
+                read => read?.replica,
+            };
+        // Otherwise a crash could bring the old stream back without its log.
         files::sync_parent(&aside)?;
         self.move_prepared_into_place(&aside, replica)?;
-        self.report_replacement_and_clean_up(&aside, replica, report)
-    }
-
-    /// Reports that an interrupted replacement of the stream is finished, and removes the old stream in
-    /// `aside` if it has nothing worth keeping.
-    fn report_replacement_and_clean_up(
-        &self,
-        aside: &Path,
-        replica: ReplicaId,
-        report: &mut dyn FnMut(Line),
-    ) -> io::Result<()> {
         let finished = "finished an interrupted replacement of this server's replica";
-        // Keep a stream that doesn't open, because it may have events.
-        let can_remove = self.in_directory(aside.to_owned()).has_nothing_to_keep(replica).unwrap_or(false);
-        if can_remove {
+        // A stream that doesn't open may have events.
+        if self.in_directory(aside.clone()).has_nothing_to_keep(replica).unwrap_or(false) {
             report(Line::Change(finished.to_owned()));
             return fs::remove_dir_all(aside);
         }
@@ -448,39 +383,20 @@ impl Site {
         Ok(())
     }
 
-    /// Removes the empty replica that an interrupted replacement of the stream has prepared, if there is one.
+    /// The old replica stays, and may vote again. A later switch to the prepared one would forget that vote.
     fn discard_prepared_replica(&self) -> io::Result<()> {
         let prepared = self.in_directory(self.raft_directory().join(PREPARED_DIRECTORY));
         if !prepared.directory.try_exists()? {
             return Ok(());
         }
-        // The prepared replica can have the only copy of the log. That happens if the replacement had
-        // already moved the log there, and an operator then moved the old stream back into place.
-        self.take_log_back(&prepared)?;
-        fs::remove_dir_all(&prepared.directory)
-    }
-
-    /// Moves the log from a prepared replica back to this one, if only the prepared one has it.
-    fn take_log_back(&self, prepared: &Self) -> io::Result<()> {
-        // Find the log by listing the directory, because the checkpoint that names it may be damaged or
-        // missing.
+        // It has the only copy of the log, if that had moved already, and an operator has moved the old stream back.
         for moved_log in prepared.list_logs()? {
-            let name = moved_log.file_name().expect("a listed directory has a name");
-            let own_log = self.raft_directory().join(name);
+            let own_log = self.raft_directory().join(moved_log.file_name().expect("it was listed"));
             if !own_log.try_exists()? {
                 files::rename(&moved_log, &own_log)?;
             }
         }
-        Ok(())
-    }
-
-    /// Returns the replica's id, or `None` if its checkpoint is missing or damaged.
-    fn read_replica_id(&self) -> io::Result<Option<ReplicaId>> {
-        match self.read_checkpoint() {
-            Ok(checkpoint) => Ok(Some(checkpoint.replica)),
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => Ok(None),
-            Err(error) => Err(error),
-        }
+        fs::remove_dir_all(&prepared.directory)
     }
 
     /// Moves the prepared empty replica to `self.directory`, together with the Raft log of `replica`. Both
@@ -505,31 +421,23 @@ impl Site {
         Self::new(Arc::clone(&self.storage), self.key.clone(), directory, self.options.clone())
     }
 
-    /// Creates all files of an empty replica in `directory`, apart from its Raft log. The replica's stream
-    /// begins at `first`. The replica's id and vote come from `stored`.
-    fn create_empty(&self, directory: &Path, first: Sequence, stored: &Checkpoint) -> io::Result<()> {
-        let empty = self.in_directory(directory.to_owned());
-        ReplicaFile::create_if_missing(directory, self.key.id)?;
-        // Opening the stream creates its files.
-        drop(self.options.clone().first_sequence(first).open(directory).map_err(io::Error::other)?);
-        files::create_directories(&empty.raft_directory())?;
-        if stored.applied.last.is_some() {
-            // The checkpoint will list entries as applied, but the empty stream lacks their data. So mark the
-            // stream as incomplete until a catch-up has copied that data from the leader.
-            files::replace(&empty.catch_up_mark_path(), b"")?;
+    /// Creates all files of an empty replica that begins at `first`, apart from its log. It has the id and the
+    /// vote of `old`.
+    fn create_empty(&self, first: Sequence, old: &Checkpoint) -> io::Result<()> {
+        ReplicaFile::create_if_missing(&self.directory, self.key.id)?;
+        drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
+        files::create_directories(&self.raft_directory())?;
+        if old.applied.last.is_some() {
+            // The stream lacks the data of the applied entries, until a catch-up has copied it.
+            files::replace(&self.catch_up_mark_path(), b"")?;
         }
-        empty.inherit_checkpoint(stored)
-    }
-
-    /// Writes the checkpoint of this empty replica, based on that of the replica which it replaces.
-    fn inherit_checkpoint(&self, old: &Checkpoint) -> io::Result<()> {
-        // `births` has the creation times of the node's directory and of the replica's. The replica's
-        // directory is new, and would look like a copy if the checkpoint kept the old time.
-        let [node_birth, _] = old.births;
-        let births = [node_birth, self.storage.world.birth(&self.raft_directory())];
-        // The dead letters stay behind in the old stream.
-        let applied = Applied { dead_letters: 0, ..old.applied.clone() };
-        self.write_checkpoint(&Checkpoint { births, applied, ..*old })
+        // With the old birth time, the new directory would look like a copy. The dead letters stay behind.
+        let births = [old.births[0], self.storage.world.birth(&self.raft_directory())];
+        self.write_checkpoint(&Checkpoint {
+            births,
+            applied: Applied { dead_letters: 0, ..old.applied.clone() },
+            ..*old
+        })
     }
 }
 
@@ -543,43 +451,7 @@ impl Store {
         term: u64,
         node_name: &str,
     ) -> io::Result<()> {
-        // Any entry in the old log may have been acknowledged, so commit them all.
-        self.commit_all_entries(site).await?;
-        self.switch_to_history(site, history, term, node_name);
-        tracing::debug!(group = site.key.name, ?history, "beginning a history alone");
-        // So far, the new history is only in memory. `end_catch_up` stores it in a checkpoint, and removes
-        // any mark of an unfinished catch-up.
-        self.machine.unblock(Shared::end_catch_up).await
-    }
-
-    /// Switches to a new Raft log whose id is `history`, in memory only. The new log and the state look as if
-    /// one entry, `first_entry`, had just made this replica the only voter.
-    fn switch_to_history(&self, site: &Site, history: History, term: u64, node_name: &str) {
-        let mut log = self.machine.log.state();
-        let mut state = self.machine.state();
-        let voted_term = log.vote.unwrap_or_default().term;
-        let new_term = term.max(voted_term) + 1;
-        let vote = Ballot { term: new_term, leader: self.replica, is_won: false };
-        let first_entry = Id { term: new_term, leader: self.replica, index: next_index(log.last()) };
-
-        let applied = self.applied_as_only_voter(site, node_name, first_entry);
-        let next = applied.next;
-        let is_mid_catch_up = false;
-        *state = State::new(applied, is_mid_catch_up);
-        self.machine.applied_end.send_replace(next);
-        log.begin_history(history, vote, first_entry);
-    }
-
-    /// Returns the state after an entry that makes this replica, on the node `name`, the only voter.
-    fn applied_as_only_voter(&self, site: &Site, name: &str, entry: Id) -> Applied {
-        let member = Member { disk: site.storage.identity.id(), name: name.to_owned() };
-        let voters = Members::of_voters([(self.replica, member)].into());
-        let next = self.stream.committed();
-        Applied { last: Some(entry), members: (Some(entry), voters), next, ..Applied::default() }
-    }
-
-    /// Commits the events that were salvaged from former logs, and then applies every entry of this log.
-    async fn commit_all_entries(&self, site: &Arc<Site>) -> io::Result<()> {
+        // Any entry in the old logs may have been acknowledged, so commit them all.
         if let Some(end_at_opening) = self.salvaged_end {
             self.commit_salvaged_events(site, end_at_opening).await?;
         }
@@ -587,7 +459,24 @@ impl Store {
         for entry in entries {
             self.machine.apply_entry(entry.into()).await?;
         }
-        Ok(())
+        {
+            // The log and the state look as if one entry had just made this replica the only voter.
+            let (mut log, leader) = (self.machine.log.state(), self.replica);
+            let term = term.max(log.vote.unwrap_or_default().term) + 1;
+            let entry = Id { term, leader, index: next_index(log.last()) };
+            let member = Member { disk: site.storage.identity.id(), name: node_name.to_owned() };
+            let members = (Some(entry), Members::of_voters([(leader, member)].into()));
+            let next = self.stream.committed();
+            let is_mid_catch_up = false;
+            *self.machine.state() = State::new(
+                Applied { last: Some(entry), members, next, ..Applied::default() },
+                is_mid_catch_up,
+            );
+            self.machine.applied_end.send_replace(next);
+            log.begin_history(history, Ballot { term, leader, is_won: false }, entry);
+        }
+        // This stores the history in a checkpoint.
+        self.machine.unblock(Shared::end_catch_up).await
     }
 
     /// Commits the events that continue the stream in the Raft logs of the replica's earlier ids.

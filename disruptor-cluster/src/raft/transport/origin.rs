@@ -10,10 +10,6 @@
 //! 2. The timers come before the events, because those may show that a timer has fired.
 //! 3. The consumers are fetched next, but written last, after the events and dead letters that the leader has
 //!    added meanwhile. So no position passes anything that the replica lacks.
-//!
-//! The *origin* is the leader from which this replica copies, and a `Call` is a request to it. `machine` is
-//! this replica's own state machine, which has its stream. `machine.unblock` runs a job on a thread that may
-//! wait for the disk. A *page* is the events in one reply.
 
 use std::io;
 use std::sync::Arc;
@@ -21,9 +17,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use disruptor_engine::Sequence;
+use disruptor_engine::replica::Batch;
 
 use super::link::{Link, Pending, decode_reply, unexpected};
-use crate::raft::formats::message::{Call, Consumers, Fetch, Reply, Request};
+use crate::raft::formats::message::{Call, Fetch, Reply, Request};
 use crate::raft::formats::types::{Events, History, Key};
 use crate::raft::storage::catch_up::PAGE_BYTES;
 use crate::raft::storage::machine::{CopyStream, Machine, Shared};
@@ -41,15 +38,6 @@ pub(crate) struct Origin {
     pub(crate) link: Arc<Link>,
     pub(crate) key: Key,
     pub(crate) history: History,
-}
-
-/// How the events that two replicas have at one sequence compare.
-#[derive(PartialEq, Eq)]
-enum Comparison {
-    Same,
-    Different,
-    /// At least one of the replicas has no event there.
-    Missing,
 }
 
 impl Origin {
@@ -107,84 +95,71 @@ impl Origin {
         machine.unblock(decode_and_run).await
     }
 
-    /// Returns the sequence of the leader's oldest event.
-    pub(crate) async fn first_sequence(&self, machine: &Machine) -> io::Result<Sequence> {
-        let start_of_page = |_: &Shared, reply| {
-            let Reply::Events(Events(page), _) = reply else { return Err(unexpected()) };
-            Ok(page.first())
+    /// Passes a few of the leader's events to `job`. They begin at `from`, or at the oldest one.
+    async fn peek<T: Send + 'static>(
+        &self,
+        machine: &Machine,
+        from: Sequence,
+        job: impl FnOnce(&Shared, &Batch) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let unpack = |machine: &Shared, reply| match reply {
+            Reply::Events(Events(page), _) => job(machine, &page),
+            _ => Err(unexpected()),
         };
-        // If the leader no longer has event 0, the page begins at its oldest event.
-        self.fetch(machine, Fetch::Events(0, FEWEST_BYTES), start_of_page).await
+        self.fetch(machine, Fetch::Events(from, FEWEST_BYTES), unpack).await
     }
 
-    /// Whether the leader's stream is a continuation of this replica's stream, so that this replica can keep
-    /// its events.
-    ///
-    /// A replica that has started over with a new id may have events that are only in its former Raft log.
-    /// Then `salvaged` identifies the last of those events, and the leader must have that event too.
+    pub(crate) async fn first_sequence(&self, machine: &Machine) -> io::Result<Sequence> {
+        self.peek(machine, 0, |_, page| Ok(page.first())).await
+    }
+
+    /// Whether the leader's stream continues this replica's, and the events that are `salvaged` from its former
+    /// log.
     pub(crate) async fn continues(
         &self,
         machine: &Machine,
         salvaged: Option<SalvagedEnd>,
     ) -> io::Result<bool> {
-        // A new leader's stream may still lack committed events. The leader replies to `ReadIndex` only once
-        // it has applied them all, so wait for that reply. Decoding the reply turns a refusal into an error.
+        // A new leader replies to this only once its stream has all committed events.
         decode_reply(&self.call(Call::ReadIndex).await?)?;
-        if let Some(salvaged) = salvaged
-            && !self.leader_has_salvaged_events(machine, salvaged).await?
-        {
-            return Ok(false);
+        if let Some(salvaged) = salvaged {
+            let last = salvaged.next - 1;
+            if !self
+                .peek(machine, last, move |_, page| {
+                    Ok(page.get(last).is_some_and(|it| salvaged.is_last_event(it)))
+                })
+                .await?
+            {
+                return Ok(false);
+            }
         }
-        let end = machine.stream.committed();
-        if end == 0 {
+        if machine.stream.committed() == 0 {
             return Ok(true);
         }
-        // Copying can only append events. To get older ones, this replica must start with an empty stream.
-        if self.leader_has_older_events(machine).await? {
-            return Ok(false);
-        }
-        // Comparing the last event is enough. Each event includes its time, so once two streams have
-        // diverged, all their later events differ too.
-        Ok(self.compare_event(machine, end - 1).await? == Comparison::Same)
+        // A copy only appends, but this replica's retention may have removed more than the leader's.
+        let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
+        Ok(self.first_sequence(machine).await? >= own_first
+            && self.has_last_event(machine).await? == Some(true))
     }
 
     /// Whether the leader has another event in the place of this replica's last one. Raft rules that out,
-    /// unless voters have forgotten entries. A failed comparison is no evidence, so the result is then false.
+    /// unless voters have forgotten entries. A failed comparison is no evidence.
     pub(crate) async fn contradicts(&self, machine: &Machine) -> bool {
-        let end = machine.stream.committed();
-        end > 0 && matches!(self.compare_event(machine, end - 1).await, Ok(Comparison::Different))
+        machine.stream.committed() > 0 && matches!(self.has_last_event(machine).await, Ok(Some(false)))
     }
 
-    /// Whether the leader has the last of the events that were salvaged from this replica's former log.
-    async fn leader_has_salvaged_events(&self, machine: &Machine, salvaged: SalvagedEnd) -> io::Result<bool> {
-        let last = salvaged.next - 1;
-        let compare = move |_: &Shared, reply| {
-            let Reply::Events(Events(theirs), _) = reply else { return Err(unexpected()) };
-            Ok(theirs.get(last).is_some_and(|event| salvaged.is_last_event(event)))
+    /// Returns `None` if either has no event there. Each event includes its time, so once two streams have
+    /// diverged, all their later events differ too.
+    async fn has_last_event(&self, machine: &Machine) -> io::Result<Option<bool>> {
+        let last = machine.stream.committed() - 1;
+        let compare = move |machine: &Shared, page: &Batch| {
+            Ok(machine
+                .read_events(last, FEWEST_BYTES)?
+                .get(last)
+                .zip(page.get(last))
+                .map(|(own, theirs)| own == theirs))
         };
-        self.fetch(machine, Fetch::Events(last, FEWEST_BYTES), compare).await
-    }
-
-    /// Whether the leader still has old events that this replica lacks. While the two were apart, this
-    /// replica's retention may have removed more than the leader's.
-    async fn leader_has_older_events(&self, machine: &Machine) -> io::Result<bool> {
-        let own_first = machine.unblock(|machine| machine.read(|source| source.first_stored())).await?;
-        let leader_first = self.first_sequence(machine).await?;
-        Ok(leader_first < own_first)
-    }
-
-    /// Compares the bytes of the leader's event with this sequence to those of this replica's event.
-    async fn compare_event(&self, machine: &Machine, sequence: Sequence) -> io::Result<Comparison> {
-        let compare = move |machine: &Shared, reply| {
-            let Reply::Events(Events(theirs), _) = reply else { return Err(unexpected()) };
-            let own = machine.read_events(sequence, FEWEST_BYTES)?;
-            Ok(match (own.get(sequence), theirs.get(sequence)) {
-                (Some(own), Some(theirs)) if own == theirs => Comparison::Same,
-                (Some(_), Some(_)) => Comparison::Different,
-                _ => Comparison::Missing,
-            })
-        };
-        self.fetch(machine, Fetch::Events(sequence, FEWEST_BYTES), compare).await
+        self.peek(machine, last, compare).await
     }
 
     /// Returns a function that copies the leader's stream into a state machine. A snapshot carries that
@@ -201,47 +176,26 @@ impl Origin {
         machine.unblock(Shared::begin_catch_up).await?;
         // A timer normally arrives with the event that set it, but the leader may have removed that event.
         // Copy such timers first, because the events may then show that a timer has fired.
-        if Self::needs_old_timers(machine, leader_oldest).await? {
-            self.copy_old_timers(machine).await?;
+        // A replica that has events has those timers already.
+        if leader_oldest > 0
+            && machine.unblock(|machine| machine.read_events(0, FEWEST_BYTES)).await?.ends().is_empty()
+        {
+            let add_timers = |machine: &Shared, reply| {
+                let Reply::Timers(timers) = reply else { return Err(unexpected()) };
+                machine.consumers.add_timers(&timers).map_err(io::Error::other)
+            };
+            self.fetch(machine, Fetch::Timers, add_timers).await?;
         }
         self.copy_events(machine, leader_oldest).await?;
         // A consumer's position must never be past an event or a dead letter that this replica lacks. So
         // fetch the consumers, then copy what the leader has added meanwhile, and write the consumers last.
-        let consumers = self.fetch_consumers(machine).await?;
+        let wanted = Fetch::Consumers(machine.unblock(Shared::fingerprints).await?);
+        let Reply::Consumers(consumers) = self.fetch(machine, wanted, |_, reply| Ok(reply)).await? else {
+            return Err(unexpected());
+        };
         self.copy_events(machine, leader_oldest).await?;
         self.copy_dead_letters(machine).await?;
         machine.unblock(|machine| machine.replace_consumers(consumers)).await
-    }
-
-    /// Whether this replica must fetch the leader's *old timers*: those whose events the leader's retention
-    /// has removed. Every other timer arrives with its event.
-    async fn needs_old_timers(machine: &Machine, leader_oldest: Sequence) -> io::Result<bool> {
-        let own_events = machine.unblock(|machine| machine.read_events(0, FEWEST_BYTES)).await?;
-        // Only an empty replica lacks the old timers. A replica with events has them already.
-        let is_empty = own_events.ends().is_empty();
-        let leader_has_removed_events = leader_oldest > 0;
-        Ok(is_empty && leader_has_removed_events)
-    }
-
-    /// Copies the leader's *old timers*: pending timers that were set by events that retention has since
-    /// removed. Every other timer arrives with the event that has set it.
-    async fn copy_old_timers(&self, machine: &Machine) -> io::Result<()> {
-        let add_timers = |machine: &Shared, reply| {
-            let Reply::Timers(timers) = reply else { return Err(unexpected()) };
-            machine.consumers.add_timers(&timers).map_err(io::Error::other)
-        };
-        self.fetch(machine, Fetch::Timers, add_timers).await
-    }
-
-    /// Returns the names, positions and saved states of the leader's consumers, without storing them.
-    async fn fetch_consumers(&self, machine: &Machine) -> io::Result<Consumers> {
-        // The leader omits each state whose fingerprint it gets.
-        let own_fingerprints = machine.unblock(Shared::fingerprints).await?;
-        let expect_consumers = |_: &Shared, reply| {
-            let Reply::Consumers(consumers) = reply else { return Err(unexpected()) };
-            Ok(consumers)
-        };
-        self.fetch(machine, Fetch::Consumers(own_fingerprints), expect_consumers).await
     }
 
     /// Fetches all the leader's dead letters, and adds those that this replica lacks.

@@ -122,49 +122,23 @@ pub(super) struct Move<'a> {
     pub(super) to: &'a str,
 }
 
-/// A move that the plan could include. The derived order compares the fields from first to last, so the
-/// largest `difference` wins. The other fields break ties, so that all servers choose the same move.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate<'a> {
-    /// How many more pipelines the leader has than the server that would take over.
-    difference: usize,
-    /// The leadership's place among those that haven't moved.
-    index: usize,
-    to: &'a str,
-}
-
-/// Returns the moves that balance the servers. Moves are added until no further move improves the balance.
+/// Returns the moves that balance the servers. All servers plan the same ones.
 pub(super) fn plan<'a>(leaderships: &[Leadership<'a>]) -> Vec<Move<'a>> {
-    // How many pipelines each server leads after the moves so far.
     let mut counts = count_leaders(leaderships.iter().map(|it| it.leader));
     let mut unmoved: Vec<_> = leaderships.iter().collect();
     let mut moves = Vec::new();
-    while let Some(Candidate { index, to, .. }) = best_candidate(&unmoved, &counts) {
+    loop {
+        let count = |server: &str| counts.get(server).copied().unwrap_or(0);
+        let options = unmoved.iter().enumerate().flat_map(|(index, it)| {
+            it.successors.iter().map(move |&to| (count(it.leader).saturating_sub(count(to)), index, to))
+        });
+        // If two servers differ by only one pipeline, a move would just swap their counts.
+        let Some((2.., index, to)) = options.max() else { return moves };
         let leadership = unmoved.remove(index);
         *counts.entry(leadership.leader).or_default() -= 1;
         *counts.entry(to).or_default() += 1;
         moves.push(Move { leadership: leadership.clone(), to });
     }
-    moves
-}
-
-/// Returns the move that improves the balance most, or `None` if no move improves it. `counts` says how many
-/// pipelines each server leads.
-fn best_candidate<'a>(unmoved: &[&Leadership<'a>], counts: &BTreeMap<&str, usize>) -> Option<Candidate<'a>> {
-    let count = |server: &str| counts.get(server).copied().unwrap_or(0);
-    let mut best: Option<Candidate<'a>> = None;
-    for (index, leadership) in unmoved.iter().enumerate() {
-        for &to in &leadership.successors {
-            let difference = count(leadership.leader).saturating_sub(count(to));
-            // If two servers differ by only one pipeline, a move would just swap their counts.
-            if difference > 1 {
-                // Candidates are ordered by `difference` first, and any candidate is greater than `None`.
-                let candidate = Candidate { difference, index, to };
-                best = best.max(Some(candidate));
-            }
-        }
-    }
-    best
 }
 
 #[cfg(test)]

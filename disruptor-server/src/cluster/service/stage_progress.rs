@@ -45,16 +45,13 @@ pub(crate) fn export_groups(log: &Stream, outputs: &Pipeline) -> Result {
     if !outputs.runs_stages() {
         return Err("this server no longer leads the service".into());
     }
-    let groups = Mirror::new(outputs.stream()).groups()?;
-    let current: Vec<StoredState> =
-        groups.into_iter().map(|group| (group.consumer, group.next, group.bytes)).collect();
-    let mut last_stored: Vec<StoredState> = load(log, GROUPS_NOTE)?;
-    save_if_changed(log, GROUPS_NOTE, &mut last_stored, current)
+    let groups = to_stored(Mirror::new(outputs.stream()).groups()?);
+    save_if_changed(log, GROUPS_NOTE, &mut load(log, GROUPS_NOTE)?, groups)
 }
 
 /// Removes from a service's `log` the stored progress of the stages that read the service's outputs.
 ///
-/// Call this before converting a local log to a replicated one. An earlier conversion that was undone may
+/// Call this before converting a local log to a replicated one. A conversion that an earlier release has undone may
 /// have left old positions in `log`. The next leader would then rewind the stages to those positions.
 pub(in crate::cluster) fn remove_progress_notes(log: &Stream) -> Result<(), Error> {
     for note in [PROGRESS_NOTE, STATES_NOTE, GROUPS_NOTE] {
@@ -62,11 +59,6 @@ pub(in crate::cluster) fn remove_progress_notes(log: &Stream) -> Result<(), Erro
         log.remove_consumer(&format!("_note-{note}"))?;
     }
     Ok(())
-}
-
-fn load_groups(log: &Stream) -> Result<Vec<SavedState>> {
-    let groups: Vec<StoredState> = load(log, GROUPS_NOTE)?;
-    Ok(groups.into_iter().map(|(consumer, next, bytes)| SavedState { consumer, next, bytes }).collect())
 }
 
 /// Tracks the progress that was last copied between an open log and an open outputs stream.
@@ -87,14 +79,13 @@ impl StageProgress {
         let mirror = Mirror::new(outputs);
         // If `save_count` is the same as at the last export, no state has been saved or removed since.
         let save_count = mirror.saves();
-        let has_new_states = self.exported_save_count != Some(save_count);
-        // Read the saved states before the positions, so that no exported state is ahead of its stage's
-        // exported position.
-        let new_states = if has_new_states { Some(read_states(&mirror)?) } else { None };
-        let progress = read_progress(&mirror);
-        save_if_changed(log, PROGRESS_NOTE, &mut self.last_progress, progress)?;
-        if let Some(states) = new_states {
-            save_if_changed(log, STATES_NOTE, &mut self.last_states, states)?;
+        // Read the saved states before the positions, so that no exported state is ahead of its position.
+        let states = (self.exported_save_count != Some(save_count)).then(|| mirror.states()).transpose()?;
+        let progress =
+            mirror.progress().into_iter().map(|it| (it.consumer, it.from, it.position, it.outcomes));
+        save_if_changed(log, PROGRESS_NOTE, &mut self.last_progress, progress.collect())?;
+        if let Some(states) = states {
+            save_if_changed(log, STATES_NOTE, &mut self.last_states, to_stored(states))?;
         }
         self.exported_save_count = Some(save_count);
         Ok(())
@@ -120,21 +111,14 @@ impl StageProgress {
             // No filter by `stages` here: `states` also has the stream's notes, which belong to no stage.
             mirror.save_state(&SavedState { consumer, next, bytes })?;
         }
-        self.import_groups(log, &mirror)?;
-        self.last_progress = progress;
-        self.last_states = states;
-        Ok(())
-    }
-
-    /// Replaces the consumer groups of this server's outputs (`mirror`) with the groups that the leader has
-    /// stored in `log`. Does nothing if no leader has stored any yet.
-    fn import_groups(&mut self, log: &Stream, mirror: &Mirror) -> Result {
-        if log.note(GROUPS_NOTE)?.is_none() {
-            // The service has only just become replicated, so its groups exist only on this server.
-            return Ok(());
+        // Without the note, the service has only just become replicated, and its groups exist only here.
+        if log.note(GROUPS_NOTE)?.is_some() {
+            let groups = load(log, GROUPS_NOTE)?.into_iter();
+            self.groups =
+                groups.map(|(consumer, next, bytes)| SavedState { consumer, next, bytes }).collect();
+            mirror.set_groups(&self.groups)?;
         }
-        self.groups = load_groups(log)?;
-        mirror.set_groups(&self.groups)?;
+        (self.last_progress, self.last_states) = (progress, states);
         Ok(())
     }
 
@@ -148,14 +132,8 @@ impl StageProgress {
     }
 }
 
-/// Returns the saved states and notes of this server's stages, in the form in which the log stores them.
-fn read_states(mirror: &Mirror) -> Result<Vec<StoredState>, Error> {
-    Ok(mirror.states()?.into_iter().map(|it| (it.consumer, it.next, it.bytes)).collect())
-}
-
-/// Returns the progress of this server's stages, in the form in which the log stores it.
-fn read_progress(mirror: &Mirror) -> Vec<StoredProgress> {
-    mirror.progress().into_iter().map(|it| (it.consumer, it.from, it.position, it.outcomes)).collect()
+fn to_stored(states: Vec<SavedState>) -> Vec<StoredState> {
+    states.into_iter().map(|it| (it.consumer, it.next, it.bytes)).collect()
 }
 
 /// Returns copies of the entries of `new` that `last` lacks.

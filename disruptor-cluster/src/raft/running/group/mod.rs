@@ -3,11 +3,6 @@
 //! A *run* lasts from the opening of the files to their closing. A stream that has led may have events that
 //! are never committed, so the run ends when a replica that has served stops leading.
 //!
-//! A `Group` is the task that runs this node's replica of one stream. Its `Site` says where the replica's
-//! files are. The *host* is the application that uses the stream, such as the server. To *resolve* is an
-//! operator's request to make this replica's events the authoritative ones. `world.unblock` runs a *job*,
-//! which may block, on another thread.
-//!
 //! | module | purpose |
 //! |---|---|
 //! | `run` | the state of a run, and what its task waits for |
@@ -21,7 +16,6 @@ mod leader;
 mod opening;
 mod run;
 
-use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
@@ -48,6 +42,9 @@ const HOST_RETRY_DELAY: Duration = Duration::from_secs(2);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The upper bound for the time limit of any other command.
 const MAX_WISH_TIME: Duration = Duration::from_secs(3600);
+
+const FEW_VOTERS: &str =
+    "fewer than three replicas vote, so the loss of one server stops the pipeline; start or add a server";
 
 /// What follows a run.
 enum Next {
@@ -105,14 +102,6 @@ impl Drop for Counted {
     }
 }
 
-/// Removes a group's site from the node, unless a later group with the same key has replaced it.
-fn remove_site(node: &Node, site: &Arc<Site>) {
-    lock(&node.sites).retain(|key, listed| {
-        let is_this_site = *key == site.key && listed.as_ptr() == Arc::as_ptr(site);
-        !is_this_site
-    });
-}
-
 impl Group {
     pub(super) fn new(
         node: Arc<Node>,
@@ -155,7 +144,8 @@ impl Group {
                 }
                 Ok(Next::Stop) => break,
                 Err(error) => {
-                    self.report_failure(&error);
+                    tracing::warn!(node = self.node.endpoint.settings.node, group = self.key.name, %error, "the replica has failed");
+                    self.publish_status(false, |status| status.problem = Some(error.to_string()));
                     // Reset the backoff only if the replica has really worked. If the application (`host`) is
                     // broken from the start, `run_once` still takes `HOST_RETRY_DELAY` to fail. So require
                     // twice that time.
@@ -163,29 +153,19 @@ impl Group {
                     if has_worked_for_a_while {
                         backoff.reset();
                     }
-                    self.sleep_or_handle_command(backoff.next_delay()).await;
+                    if let Ok(command) =
+                        tokio::time::timeout(backoff.next_delay(), self.commands.recv()).await
+                    {
+                        self.handle_command(command);
+                    }
                 }
             }
         }
         let Self { node, site, host, .. } = self;
-        remove_site(&node, &site);
+        // A later group with the same key may have replaced this site.
+        lock(&node.sites).retain(|_, listed| listed.as_ptr() != Arc::as_ptr(&site));
         // Dropping the host runs the application's code, which may block.
         node.endpoint.world.unblock(move || drop(host)).await;
-    }
-
-    /// Logs why a run has failed, and shows that in the status.
-    fn report_failure(&mut self, error: &io::Error) {
-        let node = &self.node.endpoint.settings.node;
-        tracing::warn!(node, group = self.key.name, %error, "the replica has failed");
-        let is_available = false;
-        self.publish_status(is_available, |status| status.problem = Some(error.to_string()));
-    }
-
-    /// Sleeps for `delay`. A command that arrives earlier is handled, and ends the sleep.
-    async fn sleep_or_handle_command(&mut self, delay: Duration) {
-        if let Ok(command) = tokio::time::timeout(delay, self.commands.recv()).await {
-            self.handle_command(command);
-        }
     }
 
     fn healer(&self, unhealed: Unhealed) -> Healer {
@@ -229,7 +209,9 @@ impl Group {
     /// `cluster resolve` is still in progress. A leader also logs a change of the voters.
     fn show_details(&mut self, run: &Run<'_>, warning: Option<String>) {
         let voters = run.replica.voter_names();
-        let warning = warning.or_else(|| self.warning_of_few_voters(voters.len()));
+        let has_few = (1..MIN_VOTERS).contains(&voters.len())
+            && self.node.endpoint.settings.expected_nodes() >= MIN_VOTERS;
+        let warning = warning.or_else(|| has_few.then(|| FEW_VOTERS.to_owned()));
         if run.replica.leading().is_some() && self.status_publisher.details.borrow().voters != voters {
             self.log_queue.push(format!("the voters are {}", voters.join(", ")));
         }
@@ -245,15 +227,6 @@ impl Group {
                 details.is_resolving = false;
             }
         });
-    }
-
-    /// Returns a warning if the group has too few voters, although the cluster has enough servers.
-    fn warning_of_few_voters(&self, voters: usize) -> Option<String> {
-        let has_few_voters = voters > 0 && voters < MIN_VOTERS;
-        let has_enough_servers = self.node.endpoint.settings.expected_nodes() >= MIN_VOTERS;
-        let text = "fewer than three replicas vote, so the loss of one server stops the pipeline; start or \
-                    add a server";
-        if has_few_voters && has_enough_servers { Some(text.to_owned()) } else { None }
     }
 
     /// Records a command in `wishes`, the pending requests on which the leader's or the follower's loop acts.

@@ -1,10 +1,4 @@
 //! The state of a group's task during one run, and what that task waits for.
-//!
-//! A *group* is the Raft group of one stream, and its task drives this node's replica. A *run* lasts from the
-//! opening of the replica's files to their closing. In each *turn*, the task wakes up and polls its *host*,
-//! the application that uses the stream. A *job* is blocking work on another thread. *Wishes* are an
-//! operator's pending requests. To *resolve* is to restart the group with this replica as its only voter, in
-//! a new Raft log, or *history*, that replaces those of the other replicas.
 
 use std::io;
 use std::sync::Arc;
@@ -128,20 +122,6 @@ impl<'a> Run<'a> {
         self.active_until = Instant::now() + ACTIVE_TIME;
     }
 
-    /// Calls [`hurry`](Self::hurry) if the log's end has changed since the last turn.
-    fn hurry_if_log_changed(&mut self) {
-        let end = next_index(self.store.machine.log.state().last());
-        if end != self.last_seen_log_end {
-            self.last_seen_log_end = end;
-            self.hurry();
-        }
-    }
-
-    /// Whether the run has begun, or `hurry` was called, within [`ACTIVE_TIME`].
-    fn is_active(&self) -> bool {
-        Instant::now() < self.active_until
-    }
-
     /// Returns how the run ends after openraft has stopped. Usually, the result is openraft's error.
     fn outcome_after_raft_stop(&self) -> io::Result<Next> {
         // While copying from the leader, the replica may have found that its own events end before `first`,
@@ -186,41 +166,19 @@ impl Group {
 
     /// Acts on what an operator has asked for.
     fn pursue_wishes(&mut self, run: &mut Run<'_>) {
-        self.forget_expired_wishes();
-        self.start_or_cancel_resolve(run);
-        if self.wishes.scrub {
-            self.wishes.scrub = false;
+        for wish in [&mut self.wishes.promote, &mut self.wishes.resolve] {
+            wish.take_if(|deadline| Instant::now() >= *deadline);
+        }
+        if self.wishes.resolve.is_none() {
+            run.resolve_task = None;
+        } else if run.resolve_task.is_none() && !run.has_new_history {
+            let (replica, node) = (Arc::clone(&run.replica), Arc::clone(&self.node));
+            // After an error, the status shows that this node doesn't lead.
+            run.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
+        }
+        if std::mem::take(&mut self.wishes.scrub) {
             self.begin_scrub(Arc::clone(&run.replica));
         }
-    }
-
-    /// Forgets a request to promote or to resolve once its deadline has passed.
-    fn forget_expired_wishes(&mut self) {
-        let has_passed = |deadline: Instant| Instant::now() >= deadline;
-        if self.wishes.promote.is_some_and(has_passed) {
-            self.wishes.promote = None;
-        }
-        if self.wishes.resolve.is_some_and(has_passed) {
-            self.wishes.resolve = None;
-        }
-    }
-
-    /// Starts a `resolve` task if an operator has requested one, and cancels it once the request is gone. The
-    /// task makes this replica the only voter of a new Raft log.
-    fn start_or_cancel_resolve(&self, run: &mut Run<'_>) {
-        if self.wishes.resolve.is_none() {
-            // Dropping the task cancels it.
-            run.resolve_task = None;
-            return;
-        }
-        // The task has already been started, or the new log has already begun.
-        if run.resolve_task.is_some() || run.has_new_history {
-            return;
-        }
-        let replica = Arc::clone(&run.replica);
-        let node = Arc::clone(&self.node);
-        // Ignore an error: the status then shows that this node doesn't lead.
-        run.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
     }
 
     /// Starts a job that checks and repairs the files that the replica keeps beside the stream, such as its
@@ -255,8 +213,11 @@ impl Group {
     /// - `Woken::End`: close the replica's files.
     pub(super) async fn wait(&mut self, run: &mut Run<'_>) -> Woken {
         self.pursue_wishes(run);
-        run.hurry_if_log_changed();
-        let is_active = run.is_active();
+        let log_end = next_index(run.store.machine.log.state().last());
+        if std::mem::replace(&mut run.last_seen_log_end, log_end) != log_end {
+            run.hurry();
+        }
+        let is_active = Instant::now() < run.active_until;
         let turns = &run.node.turns;
         // An active group wakes often, and an idle one rarely. `active_interval` grows with the number of
         // active groups on this node, and the guard `_active` adds this group to that number.
