@@ -175,7 +175,7 @@ impl RaftSettings {
         self.check()?;
         let started = Instant::now();
         let address = loop {
-            match self.resolve_local_address() {
+            match self.resolve_own_address().and_then(|address| self.check_local(address).map(|()| address)) {
                 Ok(address) => break address,
                 Err(error) if started.elapsed() >= limit => return Err(error),
                 Err(error) => on_wait(&error),
@@ -186,13 +186,6 @@ impl RaftSettings {
         Ok(address)
     }
 
-    /// Resolves this node's address, and fails if it finds that the address is another machine's.
-    fn resolve_local_address(&self) -> Result<SocketAddr, Error> {
-        let address = self.resolve_own_address()?;
-        self.check_local(address)?;
-        Ok(address)
-    }
-
     /// Resolves this node's entry in `peers`. The caller must have run `check`, which ensures that the entry
     /// exists.
     fn resolve_own_address(&self) -> Result<SocketAddr, Error> {
@@ -200,10 +193,7 @@ impl RaftSettings {
         let unresolved = || invalid_setting("peers", own, "use a host name that resolves");
         let addresses: Vec<SocketAddr> = own.to_socket_addrs().map_err(|_| unresolved())?.collect();
         // Prefer IPv4. Gossip uses one address family, so all nodes must choose the same.
-        if let Some(ipv4) = addresses.iter().find(|address| address.is_ipv4()) {
-            return Ok(*ipv4);
-        }
-        addresses.first().copied().ok_or_else(unresolved)
+        addresses.into_iter().min_by_key(SocketAddr::is_ipv6).ok_or_else(unresolved)
     }
 
     /// Fails if this node's host name has resolved to an address of another machine, on which the node can't

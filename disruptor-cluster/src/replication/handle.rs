@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Details, Role, Status, StatusPublisher};
 use crate::Error;
-use crate::blocking::{outside_runtime, unblock};
+use crate::blocking::outside_runtime;
 
 /// A replicated stream on this node. Dropping it stops replication immediately, without a handover.
 #[derive(Debug)]
@@ -126,24 +126,10 @@ impl Replication {
     }
 
     /// Waits until the status satisfies `check`, for at most `limit`. Returns the last status in both cases.
-    pub fn wait(&self, limit: Duration, mut check: impl FnMut(&Status) -> bool) -> Status {
+    pub fn wait(&self, limit: Duration, check: impl FnMut(&Status) -> bool + Send) -> Status {
         let mut changes = self.status.clone();
-        let start = Instant::now();
-        loop {
-            // Mark the status as seen before reading it, so that `changed` below waits only for a later
-            // change.
-            changes.mark_unchanged();
-            let status = self.status();
-            let left = limit.saturating_sub(start.elapsed());
-            if check(&status) || left.is_zero() {
-                return status;
-            }
-            let changed = self.block_on(async || tokio::time::timeout(left, changes.changed()).await);
-            // On timeout, or if the thread has exited, return the last status.
-            if !matches!(changed, Ok(Ok(()))) {
-                return self.status();
-            }
-        }
+        self.block_on(async || drop(tokio::time::timeout(limit, changes.wait_for(check)).await));
+        self.status()
     }
 
     /// Begins a [promotion](Self::promote), and returns at once. The [status](Self::status) shows the result.
@@ -184,11 +170,6 @@ impl Replication {
         self.send_and_wait_until_stopped(Command::Restart(limit), limit)
     }
 
-    /// Like [`stop`](Self::stop), without blocking the thread.
-    pub async fn stop_async(self, limit: Duration) -> bool {
-        unblock(move || self.stop(limit)).await
-    }
-
     /// Like [`stop`](Self::stop), but permanent: this node is removed from the [voters](Details::voters).
     /// Returns false unless it is removed and stops within `limit`.
     #[must_use]
@@ -206,21 +187,12 @@ impl Replication {
         let stopped = async {
             // A thread that has exited needs no command.
             let _ = self.commands.send(command).await;
-            until_stopped(&mut status).await;
+            // The node drops the status's sender when it stops.
+            while status.changed().await.is_ok() {}
         };
         // The node itself may work until `limit`, and needs a moment to exit after that.
         let max_wait = limit.saturating_add(Duration::from_secs(1));
         self.block_on(async || tokio::time::timeout(max_wait, stopped).await.is_ok())
-    }
-}
-
-/// Waits until the node that publishes this status has stopped.
-async fn until_stopped(status: &mut watch::Receiver<Status>) {
-    loop {
-        // The node drops the status's sender when it stops, which makes `changed` fail.
-        if status.changed().await.is_err() {
-            return;
-        }
     }
 }
 

@@ -63,15 +63,6 @@ impl Status {
         })
     }
 
-    /// Returns a line for the log that names the leader, if this is a standby that knows one.
-    fn describe_standby(&self) -> Option<String> {
-        if self.role != Role::Standby {
-            return None;
-        }
-        let leader = self.leader.as_ref()?;
-        Some(format!("this server is a standby of `{leader}`, in epoch {}", self.epoch))
-    }
-
     /// Returns the result of a request to make this node the leader, given the status after that request.
     /// `limit` is the request's timeout, and only appears in the error.
     ///
@@ -126,15 +117,6 @@ impl Details {
     }
 }
 
-/// How a stream's leader compares with the last one that this node has seen.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LeaderChange {
-    Unchanged,
-    /// The node has seen no leader before.
-    First,
-    Failover,
-}
-
 /// Publishes a node's status.
 #[derive(Default)]
 pub(crate) struct StatusPublisher {
@@ -168,41 +150,24 @@ impl StatusPublisher {
         let before = self.status.borrow().clone();
         let mut status = before.clone();
         change(&mut status);
-        let mut lines = Vec::new();
-        if let Some(line) = status.describe_role_change(before.role) {
-            lines.push(line);
-        }
+        let mut lines = Vec::from_iter(status.describe_role_change(before.role));
+        let mut has_failed_over = false;
         // A change of leader counts only once the stream is available.
-        let leader_change =
-            if is_available { self.remember_leader(&status) } else { LeaderChange::Unchanged };
-        // On a standby, log who leads. If this server is the new leader, `describe_role_change` has said so.
-        if leader_change != LeaderChange::Unchanged
-            && let Some(line) = status.describe_standby()
+        if let Some(leader) =
+            status.leader.as_ref().filter(|_| is_available && status.leader != self.last_leader)
         {
-            lines.push(line);
+            has_failed_over = self.last_leader.replace(leader.clone()).is_some();
+            if status.role == Role::Standby {
+                lines.push(format!("this server is a standby of `{leader}`, in epoch {}", status.epoch));
+            }
         }
         self.details.send_modify(|details| {
             details.is_available = is_available;
-            if leader_change == LeaderChange::Failover {
-                details.failovers += 1;
-            }
+            details.failovers += u64::from(has_failed_over);
         });
         if status != before {
             self.status.send_replace(status);
         }
         lines
-    }
-
-    /// Returns how `status.leader` differs from `last_leader`, and updates `last_leader`. Call this only
-    /// while the stream is available, so that the status normally names a leader.
-    fn remember_leader(&mut self, status: &Status) -> LeaderChange {
-        if status.leader == self.last_leader {
-            return LeaderChange::Unchanged;
-        }
-        let change = if self.last_leader.is_some() { LeaderChange::Failover } else { LeaderChange::First };
-        if let Some(leader) = &status.leader {
-            self.last_leader = Some(leader.clone());
-        }
-        change
     }
 }

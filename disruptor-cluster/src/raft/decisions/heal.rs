@@ -2,8 +2,7 @@
 
 use std::ops::Range;
 
-use disruptor_engine::replica::Batch;
-use disruptor_engine::{Event, Sequence};
+use disruptor_engine::Sequence;
 
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{Applied, History};
@@ -27,15 +26,10 @@ pub(crate) fn fill_end(lost: Range<Sequence>, is_at_end: bool, checkpoint: &Appl
 /// - has the history `own`, or a later one
 /// - has a majority of its voters among the `others`
 pub(crate) fn is_dispensable(own: Option<History>, others: &[Standing]) -> bool {
-    let mut ready_leaders = others.iter().filter(|it| it.is_leader && it.is_ready);
-    ready_leaders.any(|leader| continues_history(leader, own) && has_majority(leader, others))
-}
-
-/// Whether the leader's history is `own`, or a later generation that an operator has begun in its place. Also
-/// true if either side has no history yet.
-fn continues_history(leader: &Standing, own: Option<History>) -> bool {
-    let (Some(theirs), Some(own)) = (leader.history, own) else { return true };
-    theirs == own || theirs.supersedes(own)
+    let continues = |leader: &Standing| {
+        leader.history.zip(own).is_none_or(|(theirs, own)| theirs == own || theirs.supersedes(own))
+    };
+    others.iter().any(|it| it.is_leader && it.is_ready && continues(it) && has_majority(it, others))
 }
 
 /// Whether one of `replicas` leads, and can go on leading with only these replicas.
@@ -50,17 +44,6 @@ fn has_majority(leader: &Standing, replicas: &[Standing]) -> bool {
     // A replica whose disk may be an outdated copy (`is_in_doubt`) refuses all messages of Raft.
     let can_vote = |it: &&Standing| it.is_voter && !it.is_in_doubt && it.history == leader.history;
     2 * replicas.iter().filter(can_vote).count() > leader.voters
-}
-
-/// Whether both batches have the dead letter with this number, with the same payload. The times aren't
-/// compared, because each replica gives a dead letter its own time.
-pub(crate) fn is_same_letter(own: &Batch, theirs: &Batch, number: Sequence) -> bool {
-    let payload_in = |batch: &Batch| {
-        let letter = Event::decode(number, batch.get(number)?)?;
-        Some(letter.payload().to_vec())
-    };
-    let Some(own_payload) = payload_in(own) else { return false };
-    payload_in(theirs) == Some(own_payload)
 }
 
 #[cfg(test)]

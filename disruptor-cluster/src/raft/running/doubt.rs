@@ -1,7 +1,4 @@
 //! Decides whether a node whose data directory is a copy may keep voting.
-//!
-//! Such a node is *in doubt*, and doesn't vote until that is decided. It has one vote in each Raft group of
-//! which it is a voter, and these votes belong to the id of its *disk*, which is its data directory.
 
 use std::sync::Arc;
 
@@ -12,13 +9,12 @@ use super::recovery::{ELECTION_TIME, POLL_INTERVAL};
 use crate::raft::decisions::heal::has_leader_with_majority;
 use crate::raft::formats::types::Key;
 use crate::raft::transport::endpoint::Endpoint;
-use crate::raft::transport::peers::Peer;
 
 impl Node {
     /// Decides whether this node may keep voting, after its data directory (its `disk`) has turned out to be
     /// a copy. A copy may be outdated, and so may have forgotten votes or entries.
     pub(crate) async fn settle_doubt(self: Arc<Self>) {
-        let Endpoint { identity, peers, .. } = &*self.endpoint;
+        let Endpoint { identity, peers, settings, .. } = &*self.endpoint;
         let disk = identity.id();
         let mut vouched_since = None;
         while identity.is_in_doubt() {
@@ -34,9 +30,15 @@ impl Node {
             // The cluster needs this node, perhaps because most disks were moved at once. This node may keep
             // voting if every voter vouches for its disk. A voter vouches when it connects, unless it
             // remembers a later state of this disk.
-            let connected = peers.all();
-            let is_vouched = self.has_all_peers(&connected).await
-                && list.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));
+            // The voters on this disk may lack the newest ones, so the settings count too, unless an operator has
+            // said that the absent nodes are lost.
+            let is_connected =
+                |name: &String| *name == settings.node || peers.connected_by_name(name).is_some();
+            let has_all_peers = identity.has_lost_peers()
+                || settings.peers.keys().all(is_connected)
+                    && self.endpoint.dial_seeds().await.silent.is_empty();
+            let is_vouched =
+                has_all_peers && list.members().voting().all(|(_, voter)| identity.is_vouched_by(voter.disk));
             if !is_vouched {
                 vouched_since = None;
                 continue;
@@ -48,17 +50,5 @@ impl Node {
                 identity.end_doubt();
             }
         }
-    }
-
-    /// Whether every peer and every seed is connected, or an operator has said that the absent ones are lost.
-    ///
-    /// This relies on the settings, because the list of voters on this node's disk may be outdated, and
-    /// lack the newest voters.
-    async fn has_all_peers(&self, connected: &[Arc<Peer>]) -> bool {
-        let Endpoint { identity, settings, .. } = &*self.endpoint;
-        let is_connected =
-            |name: &String| *name == settings.node || connected.iter().any(|it| it.member.name == *name);
-        identity.has_lost_peers()
-            || settings.peers.keys().all(is_connected) && self.endpoint.dial_seeds().await.silent.is_empty()
     }
 }

@@ -13,12 +13,12 @@ use std::time::Duration;
 
 use disruptor_engine::replica::{Batch, ConsumerFiles};
 use disruptor_engine::supervise::Backoff;
-use disruptor_engine::{Damage, Sequence};
+use disruptor_engine::{Damage, Event, Sequence};
 use disruptor_journal::tools::Gap;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::replica::{Order, Replica};
-use crate::raft::decisions::heal::{fill_end, is_dispensable, is_same_letter};
+use crate::raft::decisions::heal::{fill_end, is_dispensable};
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::{Reply, Request, Wanted};
 use crate::raft::storage::site::Site;
@@ -197,7 +197,11 @@ impl Healer {
         let journal = self.part.journal(&self.site.directory).expect("dead letters have one");
         let own = self.site.unblock(move |_| repair::salvage_events(&journal, after)).await;
         let theirs = self.fetch(checkpoint, std::slice::from_ref(peer), after).await;
-        own.ok().zip(theirs).is_some_and(|(own, theirs)| is_same_letter(&own, &theirs, after))
+        // Each replica also gives a letter its own time.
+        let payload = |page: &Batch| Some(Event::decode(after, page.get(after)?)?.payload().to_vec());
+        own.ok()
+            .and_then(|it| payload(&it))
+            .is_some_and(|own| theirs.and_then(|it| payload(&it)) == Some(own))
     }
 
     /// Only a peer with the same history supplies data.

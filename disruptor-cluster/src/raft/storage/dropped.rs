@@ -33,7 +33,7 @@ pub(super) fn keep(raft: &Path, batches: &[Arc<Batch>]) -> io::Result<()> {
 }
 
 /// Removes the journals whose sequences retention has removed from the stream, which begins at `first`.
-pub(super) fn expire(raft: &Path, first: Sequence) -> io::Result<()> {
+pub(crate) fn expire(raft: &Path, first: Sequence) -> io::Result<()> {
     for entry in fs::read_dir(raft)? {
         let path = entry?.path();
         let end = || path.file_name()?.to_str()?.strip_prefix(PREFIX)?.split_once('-')?.0.parse().ok();

@@ -16,7 +16,7 @@
 
 pub(super) mod catch_up;
 pub(super) mod damage;
-mod dropped;
+pub(super) mod dropped;
 pub(super) mod file;
 mod history_mark;
 pub(super) mod identity;

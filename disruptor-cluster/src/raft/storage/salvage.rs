@@ -1,8 +1,5 @@
 //! Reads what is intact in a replica's files, for another replica or for a recovery. The replica may be
 //! damaged, and open or closed. Everything here waits for the disk.
-//!
-//! A `History` is the id of a Raft log, and not a list of events. A replica that starts over gets a new id
-//! and an empty log. Its logs under earlier ids are its *former logs*.
 
 use std::io;
 use std::sync::Arc;
@@ -61,7 +58,8 @@ impl Site {
                 if !has_needed_entry || self.is_mid_catch_up()? {
                     return Err(io::Error::other("the replica is behind"));
                 }
-                self.salvage_consumer(&name)
+                let files = ConsumerFiles::read(&self.directory, &name).map_err(io::Error::other)?;
+                Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()))
             }
         }
     }
@@ -75,19 +73,10 @@ impl Site {
         Ok(Reply::Events(Events(Arc::new(batch)), unused_end))
     }
 
-    fn salvage_consumer(&self, name: &str) -> io::Result<Reply> {
-        let files = ConsumerFiles::read(&self.directory, name).map_err(io::Error::other)?;
-        Ok(Reply::Files(files.into_files().map(|(name, it)| (name, it.into())).collect()))
-    }
-
     /// Whether the event with this sequence is intact in the log of the replica with this id.
     pub(super) fn log_has_event(&self, replica: ReplicaId, sequence: Sequence) -> io::Result<bool> {
         let log = self.log_directory(replica);
-        if !log.try_exists()? {
-            return Ok(false);
-        }
-        let intact_records = wal::salvage(&log)?;
-        Ok(continuation(intact_records, sequence).is_some())
+        Ok(log.try_exists()? && continuation(wal::salvage(&log)?, sequence).is_some())
     }
 
     /// Returns the events from the sequence `next` on that are in a former log, or `None` if there are none.
@@ -102,10 +91,7 @@ impl Site {
         };
         let mut continuations = Vec::new();
         for former_log in logs.iter().filter(|log| !log.ends_with(log_name(current_id))) {
-            let intact_records = wal::salvage(former_log)?;
-            if let Some(salvaged) = continuation(intact_records, next) {
-                continuations.push(salvaged);
-            }
+            continuations.extend(continuation(wal::salvage(former_log)?, next));
         }
         // If several logs have such events, take those that end in the latest entry.
         Ok(continuations.into_iter().max_by_key(|salvaged| salvaged.end))

@@ -6,6 +6,7 @@
 //! | in the stream's directory | content |
 //! |---|---|
 //! | `raft/checkpoint` | a [`Checkpoint`] |
+//! | `raft/dropped-…/` | the events of entries that a leader has replaced |
 //! | `raft/history-…` | empty; it names the history of the events, if a recovery has begun that history |
 //! | `raft/log-ID/` | the log of the replica with this id |
 //! | `raft/next/` | an empty replica that is about to replace this one |

@@ -9,6 +9,7 @@ use disruptor_engine::Error;
 use disruptor_engine::replica::Batch;
 use disruptor_journal::Error as JournalError;
 use openraft::StorageError;
+use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
 use tokio::runtime::Handle;
 
@@ -18,11 +19,13 @@ use crate::raft::formats::message::Past;
 use crate::raft::formats::types::Key;
 use crate::raft::formats::types::{Change, Content, Events, History, Id, StoredEntry, Types};
 use crate::raft::running::node::Node;
+use crate::raft::storage::dropped;
 use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::site::{Site, log_name};
 use crate::raft::storage::store::{Repair, Store};
 use crate::raft::storage::wal::{Record, Wal, find_damage};
+use crate::replication::repair::{find_gap, salvage_events};
 use crate::replication::{Replication, move_aside, moved_aside};
 
 /// A node without peers, which lends its storage to the replicas of a test.
@@ -174,6 +177,34 @@ fn write_former_log(site: &Site) -> PathBuf {
 }
 
 #[tokio::test(start_paused = true)]
+async fn events_that_a_leader_replaces_are_kept_until_retention_passes_them() {
+    let node = TestNode::start();
+    let site = node.site("stream");
+    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let id = |index| Id { term: 1, leader: 1, index };
+    let entry = |index, first, bytes: &[u8]| {
+        let batch = Batch::from_lengths(first, &[1, 1], bytes).expect("the lengths are right");
+        StoredEntry { id: id(index), content: Content::Change(Change::Events(Events(Arc::new(batch)))) }
+            .into()
+    };
+    let mut log = store.machine.log.clone();
+    let entries = [entry(0, 0, b"ab"), entry(1, 2, b"cd"), entry(2, 4, b"ef")];
+    log.append(entries, IOFlushed::noop()).await.expect("appended");
+    log.truncate_after(Some(id(0).into())).await.expect("truncated");
+
+    let journals = || {
+        let paths = fs::read_dir(site.raft_directory()).expect("listed").map(|it| it.expect("listed").path());
+        paths.filter(|path| path.to_string_lossy().contains("dropped-")).collect::<Vec<_>>()
+    };
+    let kept = salvage_events(&journals()[0], 2).expect("read");
+    assert_eq!((kept.first(), kept.bytes()), (2, &b"cdef"[..]));
+    for (first, remaining) in [(5, 1), (6, 0)] {
+        dropped::expire(&site.raft_directory(), first).expect("expired");
+        assert_eq!(journals().len(), remaining);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_restart_keeps_events_that_only_a_former_log_has() {
     let node = TestNode::start();
     let site = node.site("stream");
@@ -258,8 +289,7 @@ async fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
     let journal = site.directory.join("journal");
     let damage = Error::Journal(JournalError::NoJournal { path: journal.clone() }).damage().expect("damage");
     fs::remove_dir_all(&journal).expect("removed");
-    let search =
-        || crate::replication::repair::find_gap(&journal, &damage).expect_err("it has no gap").kind();
+    let search = || find_gap(&journal, &damage).expect_err("it has no gap").kind();
     assert_eq!(search(), std::io::ErrorKind::InvalidData, "nothing is left");
     obstruct(&journal);
     assert_ne!(search(), std::io::ErrorKind::InvalidData, "the journal may have events");

@@ -172,8 +172,9 @@ impl Client {
     /// The snapshot is only `applied`, a summary of what the state machine has applied. It has no events: the
     /// follower copies the stream's files itself before it replies.
     async fn send_snapshot(&self, vote: Ballot, applied: Applied) -> io::Result<SnapshotResponse<Types>> {
-        if !self.is_follower_present() {
-            self.wait_until_follower_present().await;
+        let is_present = |all: &BTreeMap<_, Watcher>| all.get(&self.target).is_some_and(Watcher::is_present);
+        if !is_present(&self.network.watchers.borrow()) {
+            let _ = self.network.watchers.subscribe().wait_for(is_present).await;
             // The snapshot has aged during the wait. The error makes openraft retry with a current one.
             return Err(not_connected());
         }
@@ -187,16 +188,6 @@ impl Client {
         let acknowledged = if has_accepted { last } else { None };
         self.record_acknowledged(vote, acknowledged);
         Ok(SnapshotResponse::new(their_vote.into()))
-    }
-
-    /// Whether the follower is present, which it shows by keeping a request open at its leader.
-    fn is_follower_present(&self) -> bool {
-        self.network.watchers.borrow().get(&self.target).is_some_and(Watcher::is_present)
-    }
-
-    async fn wait_until_follower_present(&self) {
-        let is_present = |all: &BTreeMap<_, Watcher>| all.get(&self.target).is_some_and(Watcher::is_present);
-        let _ = self.network.watchers.subscribe().wait_for(is_present).await;
     }
 }
 

@@ -339,7 +339,8 @@ impl Cluster {
             let streams = self.model.borrow().streams();
             let mut entries: Vec<_> = streams.iter().map(|name| self.definition(name)).collect();
             // An entry can't convert a local pipeline, so the operator leaves that to `cluster replicate`.
-            if self.setup.servers == 1 && self.is_replicated.get() {
+            // A restored one is local too.
+            if self.is_replicated.get() {
                 for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
                     entry.remove("consistency");
                 }
