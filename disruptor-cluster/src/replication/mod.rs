@@ -4,13 +4,12 @@
 //! |---|---|
 //! | `host`, `handle`, `status` | the application's side: its [`Host`], and its [`Replication`] |
 //! | `stage` | a stream as a stage of a declared pipeline |
-//! | `consumers`, `backlog` | what consumers have done and saved, and its queue on the leader |
+//! | `consumers` | what consumers have done and saved |
 //! | `replica_file` | the file that names a replica's stream |
 //! | `aside`, `repair` | keeps replicas that are in the way, and patches damaged ones |
 //! | `task` | tasks that end with their owner |
 
 mod aside;
-pub(crate) mod backlog;
 pub(crate) mod consumers;
 mod handle;
 mod host;

@@ -4,25 +4,14 @@
 //! once for its own scrub, and once for the voter that asks it.
 
 use std::collections::BTreeSet;
-use std::ops::Range;
 use std::time::Duration;
 
-use disruptor_engine::{Scrubbed, Sequence};
-use serde::{Deserialize, Serialize};
+use disruptor_engine::Scrubbed;
 
 use super::Cluster;
-use super::requests::Request;
+use super::requests::{Events, Request};
 
 const TIMEOUT: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Events<'a> {
-    pipeline: &'a str,
-    id: u64,
-    /// Only replicas that follow the same leader must agree.
-    epoch: u64,
-    events: Range<Sequence>,
-}
 
 pub(crate) enum Verdict {
     Same,

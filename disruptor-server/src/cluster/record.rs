@@ -16,6 +16,9 @@ use crate::pipelines::{RECORD, is_replica};
 use crate::stages::to_stored;
 use crate::util::ignore_not_found;
 
+/// A replica with this file was stopped for a deletion, so it doesn't open before the list is read.
+pub(super) const DELETED: &str = "deleted";
+
 /// What marks a stream's directory as a replica.
 const REPLICA_FILE: &str = "replica.json";
 const RAFT_DIRECTORY: &str = "raft";

@@ -32,7 +32,7 @@ type Stop = fn(Replication, Duration) -> bool;
 pub(crate) struct Replicas {
     raft: Arc<Raft>,
     pipelines: Arc<Pipelines>,
-    pub(crate) fitness: Arc<Fitness>,
+    fitness: Arc<Fitness>,
     /// Every publish request takes this lock, so never block while holding it.
     table: Mutex<BTreeMap<String, Replica>>,
     /// Once it is set, no replication starts.
@@ -49,6 +49,7 @@ pub(super) enum Ending {
 struct Replica {
     record: Record,
     is_saved: bool,
+    is_deleted: bool,
     /// `None` while it restarts, or if it can't start.
     replication: Option<Replication>,
     /// The last replication holds the `Arc` until nothing uses the directory any more.
@@ -64,6 +65,10 @@ impl Replicas {
             table: Mutex::default(),
             ending: Mutex::default(),
         }
+    }
+
+    pub(crate) fn fitness(&self) -> &Fitness {
+        &self.fitness
     }
 
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
@@ -175,7 +180,8 @@ impl Replicas {
 
     /// Adds a replica, without starting it.
     pub(super) fn add(&self, name: &str, record: Record) {
-        let replica = Replica { record, is_saved: false, replication: None, user: Weak::new() };
+        let replica =
+            Replica { record, is_saved: false, is_deleted: false, replication: None, user: Weak::new() };
         assert!(lock(&self.table).insert(name.to_owned(), replica).is_none(), "a name has one replica");
     }
 
@@ -228,7 +234,13 @@ impl Replicas {
         // Under this lock, a stop has either begun, or will find the replication.
         self.ensure_running()?;
         let replica = table.get_mut(name).expect("the change lock keeps it");
-        (replica.replication, replica.user) = (Some(replication), weak_user);
+        replica.user = weak_user;
+        if replica.is_deleted {
+            drop(table);
+            _ = replication.stop(Duration::ZERO);
+        } else {
+            replica.replication = Some(replication);
+        }
         Ok(())
     }
 
@@ -269,31 +281,32 @@ impl Replicas {
         self.stop(name, Duration::ZERO, Replication::stop)
     }
 
-    /// Gives the replication `limit` for a handover, and then waits until nothing uses the directory.
     fn stop(&self, name: &str, limit: Duration, stop: Stop) -> Result {
-        let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
         let taken = lock(&self.table).get_mut(name).map(|it| (it.replication.take(), it.user.clone()));
-        let Some((replication, user)) = taken else { return Ok(()) };
-        if let Some(replication) = replication {
-            stop(replication, limit);
+        taken.map_or(Ok(()), |taken| end(name, taken, limit, stop))
+    }
+
+    /// Ends the replication of a pipeline that the list has deleted, for good. This needs no change lock.
+    pub(super) fn stop_deleted(&self, name: &str, id: u64) -> Result {
+        let hosted = self.pipelines.get(name);
+        let mut table = lock(&self.table);
+        let Some(replica) = table.get_mut(name).filter(|it| it.record.listing.id == id) else {
+            return Ok(());
+        };
+        replica.is_deleted = true;
+        let taken = (replica.replication.take(), replica.user.clone());
+        drop(table);
+        if let Some(hosted) = hosted {
+            // This tells the readers why the stream closes.
+            hosted.deletion.begin();
         }
-        while user.strong_count() > 0 {
-            if Instant::now() >= deadline {
-                return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-        Ok(())
+        end(name, taken, Duration::ZERO, Replication::stop)
     }
 
     /// Removes the replica of a pipeline that the list has deleted. Nothing else removes a replica.
     pub(super) fn remove(&self, name: &str) -> Result {
         self.pipelines.assert_changes_locked();
-        if let Some(hosted) = self.pipelines.get(name) {
-            // This tells the readers why the stream closes.
-            hosted.deletion.begin();
-        }
-        self.halt(name)?;
+        self.id(name).map_or(Ok(()), |id| self.stop_deleted(name, id))?;
         self.pipelines.remove_closed(name)?;
         self.forget(name);
         log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
@@ -375,4 +388,24 @@ impl Replicas {
         }
         threads.into_iter().filter_map(|(name, it)| (!it.join().unwrap_or(false)).then_some(name)).collect()
     }
+}
+
+/// Gives a replication `limit` for a handover, and then waits until nothing uses its directory.
+fn end(
+    name: &str,
+    (replication, user): (Option<Replication>, Weak<()>),
+    limit: Duration,
+    stop: Stop,
+) -> Result {
+    let deadline = Instant::now() + limit + HANDOVER_TIMEOUT;
+    if let Some(replication) = replication {
+        stop(replication, limit);
+    }
+    while user.strong_count() > 0 {
+        if Instant::now() >= deadline {
+            return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
+        }
+        thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }

@@ -2,6 +2,7 @@
 //! change needs a new version in `wire.rs` of `disruptor-cluster`.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
@@ -10,7 +11,6 @@ use disruptor_engine::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::compare::Events;
 use super::{Cluster, Raft, one_line};
 use crate::pipeline::Delivery;
 use crate::pipelines::Refusal;
@@ -50,6 +50,15 @@ pub(super) enum Request<'a> {
     /// The replicas whose leadership may move.
     Movable,
     Clock,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Events<'a> {
+    pub(super) pipeline: &'a str,
+    pub(super) id: u64,
+    /// Only replicas that follow the same leader must agree.
+    pub(super) epoch: u64,
+    pub(super) events: Range<Sequence>,
 }
 
 impl Request<'_> {
@@ -106,7 +115,7 @@ impl Cluster {
             Request::Checksum(events) => encode(&events.checksum(self)),
             Request::Holding(name) => encode(&self.list.holding(name)),
             Request::Objection(text) => encode(&self.list.objection(text)),
-            Request::Obey(name) => outcome(self.list.apply_change(name)),
+            Request::Obey(name) => outcome(self.list.apply_announced(name)),
             Request::Confirm(name) => outcome(self.list.confirm_change(name)),
             Request::Alerts(thresholds) => {
                 let alerts = self.own_alerts.get()?(&serde_json::from_str(thresholds).ok()?)?;

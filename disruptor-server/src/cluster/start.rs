@@ -12,7 +12,7 @@ use disruptor_api::Problem;
 use disruptor_cluster::membership::Membership;
 use disruptor_engine::files;
 
-use super::record::Record;
+use super::record::{DELETED, Record};
 use super::service::Keeper;
 use super::{Cluster, INTERVAL, Leaders, ListClient, Outputs, Raft, Replicas, Warnings, one_line, relay};
 use crate::pipeline::BoxError;
@@ -77,7 +77,8 @@ impl Cluster {
         cluster.raft.serve(move |request| {
             for_requests.upgrade().and_then(|it| it.respond(request)).unwrap_or_default()
         });
-        for (name, record) in &records {
+        let data = pipelines.directory();
+        for (name, record) in records.iter().filter(|(name, _)| !data.join(name).join(DELETED).exists()) {
             replicas.run(name, &record.listing).map_err(|refusal| failed(one_line(&refusal.problems())))?;
         }
         drop(one_at_a_time);
@@ -93,7 +94,7 @@ impl Cluster {
             thread::sleep(cluster.replicas.idle_pause().min(3 * INTERVAL));
         })?;
         self.repeat("cluster-clocks", |cluster| {
-            cluster.replicas.fitness.clocks.read();
+            cluster.replicas.fitness().clocks.read();
             thread::sleep(INTERVAL);
         })?;
         for host in self.pipelines.kinds().services.all() {

@@ -58,7 +58,7 @@ impl Cluster {
                  start it, or run `disruptor cluster remove {voter}`"
             ));
         }
-        all.extend(self.replicas.fitness.clocks.warning());
+        all.extend(self.replicas.fitness().clocks.warning());
         all
     }
 

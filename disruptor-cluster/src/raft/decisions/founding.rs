@@ -1,6 +1,7 @@
 //! From which replica a history begins. Founding, converting, restoring and recovering all choose the
 //! [`best`] one. They differ only in who must have responded: a recovery does without the lost nodes.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use crate::raft::formats::message::{Past, Standing};
@@ -66,7 +67,7 @@ pub(crate) fn decide(key: &Key, all: &[Standing], census: Census) -> Step {
 
 /// Returns the replica that has lost the least. All nodes choose the same one.
 pub(crate) fn best<'a>(key: &Key, all: &'a [Standing]) -> Option<&'a Standing> {
-    let tie_breaker = |it: &Standing| key.tie_breaker(it.member.disk);
+    let tie_breaker = |it: &Standing| (key.tie_breaker(it.member.disk), Reverse(it.replica));
     if comes_from_nats(all) {
         // The rank decides. A deposed leader may have more events, which were never committed.
         return all.iter().max_by_key(|it| (it.past, tie_breaker(it)));

@@ -20,7 +20,7 @@ pub(crate) enum Request {
     /// A call to a replica, from one with this history.
     Group(Key, Option<History>, Call),
     /// See [`Cluster::request`](crate::Cluster::request).
-    Relay(Bytes),
+    Application(Bytes),
     /// A request of a damaged replica whose events belong to this history. The other one needn't be open.
     Salvage(Key, History, Wanted),
     /// An operator recovers the group, so a replica that doesn't open must do without what is damaged.
@@ -138,7 +138,7 @@ pub(crate) enum Reply {
     Consumers(Consumers),
     DeadLetters(Vec<Bytes>),
     Timers(Vec<(Sequence, Vec<u8>)>),
-    Relayed(Bytes),
+    Application(Bytes),
     /// The name and the contents of each file.
     Files(Vec<(String, Bytes)>),
     Groups(Vec<Key>),

@@ -246,7 +246,7 @@ impl Cluster {
     /// Responds to the [requests](Self::request) of other nodes, until the cluster is dropped. `respond` may
     /// block, and several calls may run at once.
     pub fn serve(&self, respond: impl Fn(&[u8]) -> Vec<u8> + Send + Sync + 'static) {
-        *lock(&self.node.relay) = Some(Arc::new(respond));
+        *lock(&self.node.responder) = Some(Arc::new(respond));
     }
 
     /// Whether this node has a connection to the node with this name.
@@ -286,10 +286,10 @@ impl Cluster {
         let Some(peer) = self.node.endpoint.peers.connected_by_name(node) else { return Ok(None) };
         // `number` pairs the request with its reply on the shared connection.
         let (number, reply) = peer.link.begin_call();
-        peer.link.send_large(number, &Request::Relay(request.into()));
+        peer.link.send_large(number, &Request::Application(request.into()));
         let call = async {
             match timeout(limit, reply).await?? {
-                Reply::Relayed(response) => Ok(Some(response.into())),
+                Reply::Application(response) => Ok(Some(response.into())),
                 // The other node hasn't called `serve`.
                 Reply::Done => Ok(None),
                 _ => Err(unexpected()),

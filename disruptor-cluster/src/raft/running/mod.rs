@@ -7,17 +7,18 @@
 //! |---|---|
 //! | `turns`, `returns` | the groups' timers, and the leaders that restart |
 //! | `replica`, `node` | the state of one run of a replica, and what the groups share |
-//! | `proposals`, `lease` | what a leader proposes, and whether its stages may act |
+//! | `proposals`, `backlog`, `lease` | what a leader proposes, and whether its stages may act |
 //! | `voters`, `rivals`, `watches` | how a leader changes the members, and looks after the other replicas |
 //! | `upkeep`, `catch_up`, `heal` | keeps the log short, finishes a copy, and repairs damaged files |
 //! | `history`, `founding`, `recovery` | begins a history: for a new group, or after a lost majority |
 //! | `doubt`, `leaving` | what follows a copied disk, or a leave |
-//! | `respond`, `leader_calls`, `list` | responds to other nodes, calls leaders, and edits the list |
+//! | `respond`, `leader_calls`, `list`, `list_calls` | responds to other nodes, calls leaders, and edits the list |
 //! | `reads` | confirms a leader for linearizable reads |
 //! | `following`, `election` | watches a leader, and searches for one |
 //! | `group` | a replica's life, which starts the tasks above |
 //! | `start`, `cluster` | starts a node, and runs it on a thread of its own |
 
+mod backlog;
 mod catch_up;
 pub(super) mod cluster;
 mod doubt;
@@ -31,6 +32,7 @@ mod leader_calls;
 mod lease;
 mod leaving;
 mod list;
+mod list_calls;
 pub(super) mod node;
 mod proposals;
 pub(super) mod reads;

@@ -19,7 +19,7 @@ use crate::raft::storage::wal::OpenLogs;
 use crate::raft::transport::endpoint::Endpoint;
 use crate::raft::world::World;
 
-pub(crate) type Relay = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
+pub(crate) type Responder = Arc<dyn Fn(&[u8]) -> Vec<u8> + Send + Sync>;
 
 pub(crate) struct Node {
     pub(crate) endpoint: Arc<Endpoint>,
@@ -33,7 +33,7 @@ pub(crate) struct Node {
     /// Where each replica is stored, including the replicas that aren't open.
     pub(crate) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
     pub(super) list: Arc<ListHost>,
-    pub(crate) relay: Mutex<Option<Relay>>,
+    pub(crate) responder: Mutex<Option<Responder>>,
 }
 
 /// The replicas that are open.
@@ -97,7 +97,7 @@ impl Node {
             replicas,
             sites: Mutex::default(),
             list: Arc::default(),
-            relay: Mutex::default(),
+            responder: Mutex::default(),
         })
     }
 

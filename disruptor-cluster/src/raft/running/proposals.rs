@@ -19,12 +19,11 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+use super::backlog::{Backlog, PART_BYTES};
 use super::replica::Replica;
-use crate::raft::formats::types::{Ballot, Change, Events, Part, Types, Vote};
+use crate::raft::formats::types::{Ballot, Change, Events, Types, Vote};
 use crate::raft::storage::machine::Shared;
 use crate::raft::transport::appends::BULK_BYTES;
-use crate::replication::backlog::Backlog;
-use crate::replication::consumers::{StatePart, Update};
 
 /// Further events gather in the open batch. More batches in flight would only make each smaller.
 ///
@@ -32,8 +31,6 @@ use crate::replication::consumers::{StatePart, Update};
 /// processor time from the next batch than the overlap saves.
 const MAX_IN_FLIGHT_BATCHES: usize = 2;
 
-/// A large state travels in chunks, a few at a time, so that events wait for little of it.
-const PART_BYTES: usize = 256 << 10;
 const MAX_IN_FLIGHT_BYTES: usize = 2 * PART_BYTES;
 
 /// A smaller change counts as this much, which limits the number of changes in flight.
@@ -51,22 +48,6 @@ async fn land<T>(flights: &mut VecDeque<(Flight, T)>) -> io::Result<T> {
         return Err(io::Error::other("this server no longer leads"));
     };
     Ok(flights.pop_front().expect("it has landed").1)
-}
-
-fn into_change(update: Update) -> Change {
-    let part = |StatePart { consumer, next, offset, total, bytes }| Part {
-        consumer,
-        next,
-        offset,
-        total,
-        bytes: bytes.into(),
-    };
-    match update {
-        Update::Progress(consumers) => Change::Progress(consumers),
-        Update::State(state) => Change::State(part(state)),
-        Update::DeadLetter(letter) => Change::DeadLetter(part(letter)),
-        Update::Removed(consumer) => Change::Removed(consumer),
-    }
 }
 
 impl Replica {
@@ -169,16 +150,9 @@ impl Replica {
         let mut flights = VecDeque::new();
         let mut bytes_in_flight = 0;
         loop {
-            let fill = |machine: &Shared| {
-                let filled = machine.read(|source| match backlog.is_empty() {
-                    true => backlog.gather(source, PART_BYTES),
-                    // Dead letters are read a page at a time.
-                    false => backlog.refill_dead_letters(source, PART_BYTES),
-                });
-                filled.map(|()| backlog)
-            };
+            let fill = |machine: &Shared| machine.read(|source| backlog.fill(source)).map(|()| backlog);
             backlog = self.machine.unblock(fill).await?;
-            while let Some(change) = backlog.take_first().map(into_change) {
+            while let Some(change) = backlog.take_first() {
                 while bytes_in_flight >= MAX_IN_FLIGHT_BYTES {
                     bytes_in_flight -= land(&mut flights).await?;
                 }

@@ -39,13 +39,13 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
     };
     // The arms that `return` pass work that may block to a job, which sends the reply itself.
     let reply = match decoded {
-        // A request for the application. `relay` is the function that it has registered to respond.
-        Request::Relay(request) => match lock(&node.relay).clone() {
-            Some(relay) => {
-                let job = move || link.send_large(number, &Reply::Relayed(relay(&request).into()));
+        // A request for the application. `responder` is the function that it has registered to respond.
+        Request::Application(request) => match lock(&node.responder).clone() {
+            Some(responder) => {
+                let job = move || link.send_large(number, &Reply::Application(responder(&request).into()));
                 return world.run(Box::new(job));
             }
-            // This tells the caller that the node serves no relayed requests.
+            // This tells the caller that the node serves no such requests.
             None => Reply::Done,
         },
         // A damaged replica asks for data. `site` reads this replica's files, even if it isn't open.

@@ -17,8 +17,12 @@ const PREFIX: &str = "dropped-";
 pub(super) fn keep(raft: &Path, batches: &[Arc<Batch>]) -> io::Result<()> {
     let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
     let directory = raft.join(format!("{PREFIX}{}-{:08x}", last.end(), fastrand::u32(..)));
+    tracing::info!(?directory, "keeping the events that a leader has replaced");
     let write = || {
-        let options = Options::new().start_small(true).fill_disk_closely(true).leave_free(0);
+        // A segment must hold the largest event, which the stream's own settings limit.
+        let segment_size = (2 * batches.iter().map(|it| it.size() as u64).sum::<u64>()).next_power_of_two();
+        let options =
+            Options::new().segment_size(segment_size.clamp(1 << 20, 1 << 30)).start_small(true).leave_free(0);
         let mut journal = options.first_sequence(first.first()).open(&directory)?;
         for batch in batches {
             for sequence in batch.first()..batch.end() {

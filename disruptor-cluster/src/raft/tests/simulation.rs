@@ -73,6 +73,17 @@ fn victim(servers: &Servers) -> String {
     servers.leader().filter(|_| fastrand::bool()).unwrap_or_else(any)
 }
 
+/// Does what `disruptor cluster remove` does, against the server `via`, and retries as an operator would.
+async fn remove(servers: &mut Servers, lost: &str, via: &str) {
+    for _ in 0..100 {
+        if servers.running[via].node.remove_voter(lost).await.is_ok() {
+            return;
+        }
+        servers.work(millis(50..100)).await;
+    }
+    panic!("`{lost}` can't be removed");
+}
+
 pub(super) fn isolate(servers: &Servers, name: &str, directions: u8) {
     servers.network.weather.send_modify(|weather| {
         for other in servers.running.keys().filter(|other| *other != name) {
@@ -183,6 +194,7 @@ fn servers_are_added_removed_and_renamed_during_faults() {
         }
         servers.heal().await;
         servers.crash("a");
+        remove(servers, "a", "b").await;
         servers.heal().await;
         let image = servers.crash("b");
         servers.start("e", &["c"], image);
@@ -395,6 +407,7 @@ fn the_list_has_changed_its_voters_when_a_pipeline_shows_the_change() {
             );
             let disk = servers.empty_disk();
             servers.start(new, &[seed], disk);
+            remove(servers, old, seed).await;
             let names: Vec<_> = servers.running.keys().cloned().collect();
             for turn in 0.. {
                 if servers.running[new].replication.details().voters == names {

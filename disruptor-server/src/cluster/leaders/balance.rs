@@ -44,10 +44,18 @@ pub(super) struct Balancing {
     has_caught_up: bool,
     last_request: Option<LeadRequest>,
     /// When this server last offered to hand over.
-    pub(super) offered_at: Option<Instant>,
+    offered_at: Option<Instant>,
 }
 
 impl Balancing {
+    pub(super) fn note_offer(&mut self, role: Role, now: Instant) {
+        self.offered_at = (role == Role::Leader).then_some(now);
+    }
+
+    pub(super) fn was_offered_within(&self, time: Duration) -> bool {
+        self.offered_at.is_some_and(|at| at.elapsed() < time)
+    }
+
     pub(super) fn note_status(&mut self, status: &Status, now: Instant) {
         // On a busy pipeline, a standby always lags a little. So the standby counts as caught up once it has
         // reached the position that the leader had at the previous call.

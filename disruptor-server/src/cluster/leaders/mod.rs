@@ -72,12 +72,12 @@ impl Leaders {
                 asked_at = Some(Instant::now());
                 self.replicas.with(name, |replication| replication.ask_to_lead(INTERVAL));
             }
-            // Another server may still take up an earlier offer. No new one is made once this is set.
-            let is_offered = self.track(name, |it| {
+            // Another server may still take up an earlier offer. No new one is made once this is set, and under
+            // the same lock, the balancer can't end a promotion that succeeds.
+            let (is_offered, mut status) = self.track(name, |it| {
                 self.replicas.set_promoted(name, true);
-                it.offered_at.is_some_and(|time| time.elapsed() < ROUND_INTERVAL)
+                (it.was_offered_within(ROUND_INTERVAL), self.replicas.status(name).unwrap_or_default())
             });
-            let mut status = self.replicas.status(name).unwrap_or_default();
             if status.role == Role::Leader && !is_offered || start.elapsed() >= limit {
                 let service = self.pipelines.kinds().services.get(name).cloned();
                 status.problem = status.problem.or_else(|| service?.readiness(false).reason());
@@ -196,7 +196,7 @@ impl Leaders {
                 && self.replicas.with(name, Replication::role) == Some(role)
                 && let Some(epoch) = it.movable_epoch(role, now)
             {
-                it.offered_at = (role == Role::Leader).then_some(now);
+                it.note_offer(role, now);
                 movable.insert(name.clone(), epoch);
             }
         }

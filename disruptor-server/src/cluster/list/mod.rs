@@ -18,14 +18,17 @@ use disruptor_cluster::{Error, List, Listing};
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::{Sequence, files};
 
-use super::record::definition_of;
-use super::{INTERVAL, Raft, Replicas, one_line};
+use super::record::{DELETED, definition_of};
+use super::{INTERVAL, POLL_INTERVAL, Raft, Replicas, one_line};
 use crate::pipelines::{Pipelines, Refusal, Result, is_unfinished_restore};
-use crate::util::{lock, log};
+use crate::util::{ignore_not_found, lock, log};
 use step::Step;
 
 /// How long a starting server may take to reach the list.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a deletion waits for another change, before it responds without having removed the files.
+const REMOVAL_PATIENCE: Duration = Duration::from_secs(2);
 
 const READ: &str = "read the list of pipelines";
 
@@ -46,7 +49,7 @@ struct State {
     /// The names for which the last round has failed. `None` until the list has been read.
     failed: Option<BTreeSet<String>>,
     /// The listed names that a local pipeline has.
-    namesakes: Vec<String>,
+    namesakes: BTreeSet<String>,
     problem: Option<String>,
 }
 
@@ -152,12 +155,13 @@ impl ListClient {
     pub(super) fn obey_all(&self) -> Result {
         self.import_deletions()?;
         let list = self.raft.list(READ)?;
-        let (mut result, mut failed, mut namesakes) = (Ok(()), BTreeSet::new(), Vec::new());
+        let (mut result, mut failed) = (Ok(()), BTreeSet::new());
         for name in self.all_names(&list) {
             let is_listed = list.get(&name).is_some();
             if self.has_namesake(&name, is_listed) {
-                namesakes.push(name);
-            } else if self.is_behind(&name, &list) || is_listed && self.replicas.status(&name).is_none() {
+                continue;
+            }
+            if self.is_behind(&name, &list) || is_listed && self.replicas.status(&name).is_none() {
                 if let Err(refusal) = self.apply_change(&name) {
                     failed.insert(name);
                     result = result.and(Err(refusal));
@@ -167,8 +171,7 @@ impl ListClient {
                 drop(self.confirm_definition(&name));
             }
         }
-        let mut state = lock(&self.state);
-        (state.failed, state.namesakes) = (Some(failed), namesakes);
+        lock(&self.state).failed = Some(failed);
         result
     }
 
@@ -181,11 +184,15 @@ impl ListClient {
 
     /// Whether a local pipeline has a listed name. It then refuses events, and is otherwise never touched.
     fn has_namesake(&self, name: &str, is_listed: bool) -> bool {
-        if !self.replicas.has_local(name) {
-            return false;
+        let is_local = self.replicas.has_local(name);
+        let is_namesake = is_local && is_listed;
+        if is_namesake {
+            lock(&self.state).namesakes.insert(name.to_owned());
+        } else {
+            lock(&self.state).namesakes.remove(name);
         }
         // A pipeline that is being restored refuses events for a reason of its own.
-        if let Some(local) = self.pipelines.get(name)
+        if let Some(local) = self.pipelines.get(name).filter(|_| is_local)
             && !local.pipeline.spec().is_replicated()
             && !is_unfinished_restore(local.pipeline.directory())
         {
@@ -193,7 +200,7 @@ impl ListClient {
                 "it is local, and the cluster has another pipeline with this name; delete one of them";
             Mirror::new(local.pipeline.stream()).refuse_events(is_listed.then(|| reason.to_owned()));
         }
-        is_listed
+        is_namesake
     }
 
     /// Whether the list has a creation, a change or a deletion that this server hasn't applied.
@@ -233,7 +240,8 @@ impl ListClient {
         let path = self.pipelines.directory().join("deleted.json");
         let text = match files::read_sealed(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            text => text.unwrap_or_default(),
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Vec::new(),
+            text => text.map_err(|error| later(format!("cannot read {}: {error}", path.display())))?,
         };
         let list = self.raft.list(READ)?;
         for (name, id) in serde_json::from_slice::<Vec<(String, u64)>>(&text).unwrap_or_default() {
@@ -245,9 +253,29 @@ impl ListClient {
     }
 
     /// Obeys the list for a name that has just changed.
-    pub(super) fn apply_change(&self, name: &str) -> Result {
+    fn apply_change(&self, name: &str) -> Result {
         let _one_at_a_time = self.pipelines.lock_changes();
         self.obey(name).map(drop)
+    }
+
+    /// Obeys the list for another server. A deleted pipeline stops even during a long change of another one, or
+    /// it would acknowledge events after its deletion. A later round then removes its files.
+    pub(super) fn apply_announced(&self, name: &str) -> Result {
+        if let Some(id) = self.replicas.id(name)
+            && self.raft.list(READ)?.is_deleted(name, id)
+        {
+            self.replicas.stop_deleted(name, id)?;
+            let deadline = Instant::now() + REMOVAL_PATIENCE;
+            while self.pipelines.try_lock_changes().is_none() {
+                if Instant::now() >= deadline {
+                    let path = self.pipelines.directory().join(name).join(DELETED);
+                    let marked = fs::write(&path, "").and_then(|()| files::sync_parent(&path));
+                    return ignore_not_found(marked).map_err(|error| Refusal::cannot_write_to(&path, &error));
+                }
+                thread::sleep(POLL_INTERVAL);
+            }
+        }
+        self.apply_change(name)
     }
 
     /// On a pipeline's leader, returns once its log has the listed definition.
