@@ -16,8 +16,9 @@ const PREFIX: &str = "dropped-";
 /// Writes consecutive batches to a new journal in Raft's directory.
 pub(super) fn keep(raft: &Path, batches: &[Arc<Batch>]) -> io::Result<()> {
     let (Some(first), Some(last)) = (batches.first(), batches.last()) else { return Ok(()) };
-    let directory = raft.join(format!("{PREFIX}{}-{:08x}", last.end(), fastrand::u32(..)));
-    tracing::info!(?directory, "keeping the events that a leader has replaced");
+    let name = format!("{PREFIX}{}-{:08x}", last.end(), fastrand::u32(..));
+    let directory = raft.join(&name);
+    tracing::info!(name, "keeping the events that a leader has replaced");
     let write = || {
         // A segment must hold the largest event, which the stream's own settings limit.
         let segment_size = (2 * batches.iter().map(|it| it.size() as u64).sum::<u64>()).next_power_of_two();
