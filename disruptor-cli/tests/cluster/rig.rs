@@ -120,7 +120,7 @@ impl Node {
         self.wait_for_text("/api/v1/alerts", "", text);
     }
 
-    fn wait_for_text(&self, path: &str, pointer: &str, text: &str) {
+    pub(crate) fn wait_for_text(&self, path: &str, pointer: &str, text: &str) {
         let client = disruptor_client::Client::new(&self.url).expect("an address");
         eventually(|| {
             let found: Value = client.get(path).map_err(|error| error.to_string())?;

@@ -139,3 +139,24 @@ fn a_server_that_was_away_follows_a_deletion_and_a_new_pipeline_of_that_name() {
         assert!(b.moved_aside().is_empty());
     });
 }
+
+#[test]
+fn a_replica_that_was_stopped_for_a_deletion_opens_only_if_the_list_still_has_it() {
+    within("a replica waits for the list", || {
+        let [mut a, mut b] = Node::cluster(["a", "b"]);
+        for name in ["marked", "plain"] {
+            a.create(name, "1");
+            b.wait_for_events(name, &["1"]);
+        }
+        a.kill();
+        b.kill();
+        fs::write(b.path("marked/deleted"), "").expect("written");
+
+        b.resume();
+        b.wait_for_text("/api/v1/cluster", "/pipelines", "plain");
+        b.wait_for_text("/api/v1/alerts", "", "its replica isn't open yet");
+        a.resume();
+        b.retry(&["cluster", "promote", "marked"]);
+        b.wait_for_events("marked", &["1"]);
+    });
+}

@@ -63,7 +63,8 @@ impl Relay for Weak<Cluster> {
         let cluster = self.upgrade().ok_or_else(|| later(STOPPING))?;
         let leader =
             cluster.replicas.other_leader(pipeline).ok_or_else(|| later("no server leads it now"))?;
-        let (mut last, mut bytes) = (-1, 0);
+        let mut last = -1;
+        let mut bytes = 0;
         let ends_request = |event: &Delivery| {
             bytes = bytes % REQUEST_BYTES + event.size();
             bytes >= REQUEST_BYTES

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{mem, thread};
 
 use disruptor_api::Problem;
 use disruptor_cluster::replication::{self, Consistency, Details, Replication, Role, Status};
@@ -49,6 +49,7 @@ pub(super) enum Ending {
 struct Replica {
     record: Record,
     is_saved: bool,
+    /// Stops a start that has read the list before the deletion.
     is_deleted: bool,
     /// `None` while it restarts, or if it can't start.
     replication: Option<Replication>,
@@ -235,7 +236,8 @@ impl Replicas {
         self.ensure_running()?;
         let replica = table.get_mut(name).expect("the change lock keeps it");
         replica.user = weak_user;
-        if replica.is_deleted {
+        // The next call has read the list after the deletion. If that lists the pipeline, a recovery dropped it.
+        if mem::take(&mut replica.is_deleted) {
             drop(table);
             _ = replication.stop(Duration::ZERO);
         } else {
@@ -286,7 +288,7 @@ impl Replicas {
         taken.map_or(Ok(()), |taken| end(name, taken, limit, stop))
     }
 
-    /// Ends the replication of a pipeline that the list has deleted, for good. This needs no change lock.
+    /// Ends the replication of a pipeline that the list has deleted. This needs no change lock.
     pub(super) fn stop_deleted(&self, name: &str, id: u64) -> Result {
         let hosted = self.pipelines.get(name);
         let mut table = lock(&self.table);

@@ -69,7 +69,8 @@ impl Backlog {
 
 /// An empty state has one part, too.
 fn split(SavedState { consumer, next, bytes }: SavedState) -> impl Iterator<Item = Part> {
-    let (total, bytes) = (bytes.len(), Bytes::from(bytes));
+    let total = bytes.len();
+    let bytes = Bytes::from(bytes);
     (0..total.max(1)).step_by(PART_BYTES).map(move |offset| {
         let bytes = bytes.slice(offset..total.min(offset + PART_BYTES));
         Part { consumer: consumer.clone(), next, offset, total, bytes }

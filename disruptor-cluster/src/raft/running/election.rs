@@ -60,9 +60,11 @@ impl Replica {
         let mut is_first = true;
         loop {
             peers.mark_unchanged();
-            let (vote, asked_at) = (self.vote(), Instant::now());
+            let vote = self.vote();
+            let asked_at = Instant::now();
             let others = self.endpoint.survey(&self.key, self.history(), std::mem::take(&mut is_first)).await;
-            let (own, members) = (self.standing(), self.members());
+            let own = self.standing();
+            let members = self.members();
             if own.is_leader {
                 return self.set_following(Following::Nobody { reason: None });
             }

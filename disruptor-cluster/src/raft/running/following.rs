@@ -77,7 +77,8 @@ impl Replica {
                 reply = self.call(peer, Call::Watch(report, known_view)) => {
                     let Ok(Reply::View(view, end)) = reply else { return has_replied };
                     known_view = Some(view);
-                    let (member, url) = (peer.member.clone(), peer.url.clone());
+                    let member = peer.member.clone();
+                    let url = peer.url.clone();
                     self.set_following(Following::Leader { member, term: leader.vote.term, url, view, end });
                     if is_replaced() {
                         return false;

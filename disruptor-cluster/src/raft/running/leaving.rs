@@ -27,7 +27,8 @@ const NOT_JOINED: &str = "this server can't give up its vote while it is joining
 impl Replica {
     /// A join is complete only once the server's earlier replica, if any, has lost its vote.
     fn has_joined(&self) -> bool {
-        let (members, own) = (self.members(), self.endpoint.member());
+        let members = self.members();
+        let own = self.endpoint.member();
         let has_predecessor = members.voting().any(|(id, voter)| id != self.id && voter.is_same_server(&own));
         members.all.contains_key(&self.id) && !has_predecessor && !self.is_in_doubt()
     }

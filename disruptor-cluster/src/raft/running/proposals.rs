@@ -82,7 +82,8 @@ impl Replica {
         let mut flights = VecDeque::new();
         let mut max_flights = 1;
         while max_flights > 0 || !flights.is_empty() {
-            let (has_flights, has_room) = (!flights.is_empty(), flights.len() < max_flights);
+            let has_flights = !flights.is_empty();
+            let has_room = flights.len() < max_flights;
             tokio::select! {
                 biased;
                 proposed_at = land(&mut flights), if has_flights => {
@@ -117,11 +118,14 @@ impl Replica {
         let stream = &self.machine.stream;
         // The backlog skips the dead letters that are in the log already.
         let mut backlog = Backlog::new(self.machine.state().applied.dead_letters);
-        let (mut proposed, mut seen_end) = (None, 0);
-        let (mut interval, mut is_last) = (PROGRESS_INTERVAL, false);
+        let mut proposed = None;
+        let mut seen_end = 0;
+        let mut interval = PROGRESS_INTERVAL;
+        let mut is_last = false;
         loop {
             // Count first, or a note could be confirmed that was saved too late for this round.
-            let (saved_notes, end) = (notes.saved(), stream.committed());
+            let saved_notes = notes.saved();
+            let end = stream.committed();
             let current = Some((saved_notes, stream.consumers_version()));
             // Rounds become rarer while nothing happens. New events give the consumers something to do.
             let is_idle = (proposed, seen_end) == (current, end);
@@ -133,7 +137,8 @@ impl Replica {
             if is_last {
                 return Ok(());
             }
-            (proposed, seen_end) = (current, end);
+            proposed = current;
+            seen_end = end;
             tokio::select! {
                 biased;
                 () = events_ended.notified() => is_last = true,

@@ -102,7 +102,8 @@ impl Node {
     /// Decides what `cluster resolve` does on this node. Waits up to [`ELECTION_TIME`] for a promotion to be
     /// enough.
     pub(crate) async fn plan_resolution(&self, key: &Key) -> Resolution {
-        let (mut earlier, mut initial_end) = (None, None);
+        let mut earlier = None;
+        let mut initial_end = None;
         let deadline = Instant::now() + ELECTION_TIME;
         loop {
             let mut standings = self.endpoint.survey(key, None, false).await;

@@ -197,7 +197,8 @@ impl Replica {
         let write_time = log.write_time().min(MAX_WRITE_TIME);
         drop(log);
         let has_applied = self.machine.state().applied.last.is_some();
-        let (committed, members) = (self.machine.stream.committed(), self.members());
+        let committed = self.machine.stream.committed();
+        let members = self.members();
         Standing {
             replica: self.id,
             member: self.endpoint.member(),

@@ -36,7 +36,8 @@ impl Replica {
                     _ = followers.changed() => {}
                 }
             } else {
-                let (others, own) = (self.survey().await, self.standing());
+                let others = self.survey().await;
+                let own = self.standing();
                 if others
                     .iter()
                     .filter_map(|it| it.history.zip(own.history))

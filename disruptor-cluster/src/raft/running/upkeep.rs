@@ -31,7 +31,8 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 impl Replica {
     /// `memory` accounts for the log's entries.
     pub(crate) async fn keep_log_short(self: Arc<Self>, site: Arc<Site>, mut memory: Reservation) {
-        let (id, mut site) = (self.id, Some(site));
+        let id = self.id;
+        let mut site = Some(site);
         loop {
             self.compact_until_quiet(&mut memory).await;
             // A recovery may need the events in the logs of former ids, until the replica votes again.
@@ -49,21 +50,26 @@ impl Replica {
 
     /// Returns once all applied entries are purged, and the log hasn't been written for a while.
     async fn compact_until_quiet(&self, memory: &mut Reservation) {
-        let (machine, log) = (&self.machine, &self.machine.log);
-        let (mut checkpoint_at, mut checkpoint_bytes) = (Instant::now(), log.state().total_bytes);
-        let (mut written_at, mut written_end) = (Instant::now(), 0);
+        let machine = &self.machine;
+        let log = &self.machine.log;
+        let mut checkpoint_at = Instant::now();
+        let mut checkpoint_bytes = log.state().total_bytes;
+        let mut written_at = Instant::now();
+        let mut written_end = 0;
         let mut purgeable = machine.state().checkpointed;
         loop {
             sleep_until(self.turns.next_turn_at(TURN_INTERVAL)).await;
             let end = log.state().end;
             if end != written_end {
-                (written_at, written_end) = (Instant::now(), end);
+                written_at = Instant::now();
+                written_end = end;
             }
             let bytes = log.state().total_bytes;
             let settled = machine.state().applied_for_checkpoint().last;
             if checkpoint_at.elapsed() >= CHECKPOINT_INTERVAL || bytes - checkpoint_bytes >= CHECKPOINT_BYTES
             {
-                (checkpoint_at, checkpoint_bytes) = (Instant::now(), bytes);
+                checkpoint_at = Instant::now();
+                checkpoint_bytes = bytes;
                 purgeable = machine.state().checkpointed;
                 if settled != purgeable {
                     self.store_checkpoint().await;

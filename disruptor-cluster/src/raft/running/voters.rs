@@ -127,7 +127,9 @@ impl Replica {
     /// Returns the names of the committed voters, except those that are being added or removed, or are known to
     /// have lost their replicas.
     pub(crate) fn voter_names(&self) -> Vec<String> {
-        let (committed, latest, own) = (self.committed_members(), self.members(), self.endpoint.member());
+        let committed = self.committed_members();
+        let latest = self.members();
+        let own = self.endpoint.member();
         let peers = &self.endpoint.peers;
         let learners =
             || latest.all.iter().filter(|(id, _)| !latest.is_voter(**id)).map(|(_, learner)| learner);

@@ -461,7 +461,8 @@ impl Store {
         }
         {
             // The log and the state look as if one entry had just made this replica the only voter.
-            let (mut log, leader) = (self.machine.log.state(), self.replica);
+            let mut log = self.machine.log.state();
+            let leader = self.replica;
             let term = term.max(log.vote.unwrap_or_default().term) + 1;
             let entry = Id { term, leader, index: next_index(log.last()) };
             let member = Member { disk: site.storage.identity.id(), name: node_name.to_owned() };

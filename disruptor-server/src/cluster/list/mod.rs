@@ -155,7 +155,8 @@ impl ListClient {
     pub(super) fn obey_all(&self) -> Result {
         self.import_deletions()?;
         let list = self.raft.list(READ)?;
-        let (mut result, mut failed) = (Ok(()), BTreeSet::new());
+        let mut result = Ok(());
+        let mut failed = BTreeSet::new();
         for name in self.all_names(&list) {
             let is_listed = list.get(&name).is_some();
             if self.has_namesake(&name, is_listed) {

@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn a_new_list_imports_the_latest_definition_but_a_recovered_one_only_what_it_lacks() {
-        let (own, older) = (listing(1, 2), listing(1, 1));
+        let own = listing(1, 2);
+        let older = listing(1, 1);
         let step = |listed, was_recovered| Step::choose(Some(own.clone()), listed, false, was_recovered);
         assert_eq!(step(None, false), Step::Import(own.clone()));
         assert_eq!(step(None, true), Step::Import(own.clone()));

@@ -127,7 +127,8 @@ impl Keeper {
     /// Tells the service who must be able to read its log, and the leader which build this standby runs. That
     /// is repeated until the leader's record of it has arrived here.
     fn share_build(&self, cluster: &Cluster) {
-        let (service, server) = (&self.host.name, cluster.node());
+        let service = &self.host.name;
+        let server = cluster.node();
         let Some(details) = cluster.replicas.details(service) else { return };
         self.host.backend.set_voters(server, details.members);
         if let Some(leader) = cluster.replicas.other_leader(service)
@@ -166,7 +167,8 @@ impl Keeper {
     /// Lets the service use the outputs if it may, or returns the repair that they need.
     fn check_open(&mut self, cluster: &Cluster, hosted: &Arc<Hosted>) -> Result<Option<Repair>> {
         let LogAccess { state, leads } = self.host.log_access();
-        let (pipeline, outputs) = (&hosted.pipeline, hosted.pipeline.stream());
+        let pipeline = &hosted.pipeline;
+        let outputs = hosted.pipeline.stream();
         if !leads {
             self.run_stages(pipeline, false);
         }
@@ -175,7 +177,8 @@ impl Keeper {
         let open = [&log, hosted].map(Arc::downgrade);
         if open.each_ref().map(Weak::as_ptr) != self.known.open.each_ref().map(Weak::as_ptr) {
             self.host.replica.set_outputs(OutputsState::Unchecked);
-            let (has_diverged, end_at_start) = (marks.has_diverged(), outputs.committed());
+            let has_diverged = marks.has_diverged();
+            let end_at_start = outputs.committed();
             self.known = Known { open, has_diverged, end_at_start, ..Known::default() };
         }
         if state == LogState::Restoring {
@@ -261,7 +264,8 @@ impl Keeper {
         } else if state == LogState::Usable && self.known.older_check.is_due(10 * RECHECK_INTERVAL) {
             // A replica that bfcde3e created can lack the outputs before a snapshot.
             let keeps_all = turn.pipeline.spec().retention.unwrap_or_default() == Retention::All;
-            let (first, end) = (turn.outputs.first_sequence()?, turn.outputs.committed());
+            let first = turn.outputs.first_sequence()?;
+            let end = turn.outputs.committed();
             let is_better = (keeps_all || self.known.missing_output.is_some())
                 && first > 0
                 && offers().iter().any(|it| it.start < first && it.end >= end);
@@ -282,13 +286,15 @@ impl Keeper {
     /// Copies the outputs that precede the log's snapshots into an empty stream, for up to a turn. This replica
     /// may outlive every server that has them. Returns where the stream must begin, if that is elsewhere.
     fn copy_older(&mut self, turn: &Turn<'_>) -> Result<Option<Sequence>> {
-        let (service, copying_to) = (&self.host.name, &mut self.known.copying_to);
+        let service = &self.host.name;
+        let copying_to = &mut self.known.copying_to;
         let is_empty = || turn.outputs.first_sequence().map(|first| first == turn.outputs.next_sequence());
         if copying_to.is_none() && !(is_empty()? && first_output_for(turn.log, Sequence::MAX)? > 0) {
             return Ok(None);
         }
         self.host.replica.set_outputs(OutputsState::Copying);
-        let (next, computable) = (turn.outputs.next_sequence(), first_output(turn.log)?);
+        let next = turn.outputs.next_sequence();
+        let computable = first_output(turn.log)?;
         if copying_to.is_none_or(|end| end <= next) {
             let is_empty = is_empty()?;
             let (offers, is_anyone_silent) = turn.cluster.outputs.survey(service);
@@ -339,7 +345,8 @@ impl Keeper {
             self.host.backend.phase().1 == Some(FailureKind::Diverged) || self.known.damage.is_some();
         self.host.replica.set_outputs(if is_wrong { OutputsState::Wrong } else { OutputsState::Complete });
         self.host.change_log_state(LogState::Restored, LogState::Usable);
-        let (known, mirror) = (&mut self.known, Mirror::new(turn.outputs));
+        let known = &mut self.known;
+        let mirror = Mirror::new(turn.outputs);
         let runs_stages = self.host.replica.runs_output_stages();
         let takes_over = turn.leads && !runs_stages;
         if known.progress_copy.is_due(PROGRESS_INTERVAL) || takes_over {

@@ -77,8 +77,10 @@ impl Repairer {
         self.host.change_log_state(LogState::Usable, LogState::Restored);
         let mut is_empty = false;
         if let Some(outputs) = outputs {
-            let (definition, stream) = (outputs.pipeline.spec().clone(), outputs.pipeline.stream().clone());
-            let (first, users) = (stream.first_sequence().ok(), Arc::downgrade(&outputs));
+            let definition = outputs.pipeline.spec().clone();
+            let stream = outputs.pipeline.stream().clone();
+            let first = stream.first_sequence().ok();
+            let users = Arc::downgrade(&outputs);
             pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| one_line(&it.problems()))?;
             self.closed = Some(definition);
             let deadline = Instant::now() + CLOSE_TIMEOUT;

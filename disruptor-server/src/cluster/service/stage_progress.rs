@@ -118,7 +118,8 @@ impl StageProgress {
                 groups.map(|(consumer, next, bytes)| SavedState { consumer, next, bytes }).collect();
             mirror.set_groups(&self.groups)?;
         }
-        (self.last_progress, self.last_states) = (progress, states);
+        self.last_progress = progress;
+        self.last_states = states;
         Ok(())
     }
 

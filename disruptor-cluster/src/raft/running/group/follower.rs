@@ -104,7 +104,9 @@ impl Group {
             // The replica has voted in a later term, so this leader is a former one.
             Following::Leader { term, .. } if term < status.epoch => {}
             Following::Leader { member, term, url, view, .. } => {
-                (status.epoch, status.leader, status.url) = (term, Some(member.name), Some(url));
+                status.epoch = term;
+                status.leader = Some(member.name);
+                status.url = Some(url);
                 is_available = view.is_serving
                     && view.is_member
                     && replica.members().is_voter(replica.id)

@@ -160,7 +160,9 @@ impl Leadership {
             self.last_ready_at = now;
         }
         if last_applied != self.last_applied {
-            (self.last_applied, self.last_commit_at, self.last_progress_at) = (last_applied, now, now);
+            self.last_applied = last_applied;
+            self.last_commit_at = now;
+            self.last_progress_at = now;
         } else if last_applied == self.replica.machine.log.state().last() {
             self.last_progress_at = now;
         }
@@ -243,7 +245,8 @@ impl Group {
                 self.begin_handover_if_due(run, &mut leadership, &turn);
             }
             if leadership.should_serve(&turn) {
-                (leadership.has_served, leadership.proposing) = (true, Some(self.spawn_serving(run, vote)));
+                leadership.has_served = true;
+                leadership.proposing = Some(self.spawn_serving(run, vote));
             }
             // Without a majority, the accepted events can't be committed, so waiting wouldn't help.
             if let Some(deadline) = leadership.handover_at
@@ -320,8 +323,10 @@ impl Group {
 
     /// Lets the stream accept events, and proposes its changes until it is closed.
     fn spawn_serving(&self, run: &Run<'_>, vote: Ballot) -> Task<io::Result<()>> {
-        let (replica, host) = (Arc::clone(&run.replica), Arc::clone(&self.host));
-        let (stream, notes) = (run.store.stream.clone(), run.store.notes.clone());
+        let replica = Arc::clone(&run.replica);
+        let host = Arc::clone(&self.host);
+        let stream = run.store.stream.clone();
+        let notes = run.store.notes.clone();
         let earlier = replica.machine.state().leading.replace(vote);
         assert!(earlier.is_none(), "a stream is opened again before it leads again");
         let applied = replica.machine.state().applied.clone();

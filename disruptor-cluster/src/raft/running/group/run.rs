@@ -172,7 +172,8 @@ impl Group {
         if self.wishes.resolve.is_none() {
             run.resolve_task = None;
         } else if run.resolve_task.is_none() && !run.has_new_history {
-            let (replica, node) = (Arc::clone(&run.replica), Arc::clone(&self.node));
+            let replica = Arc::clone(&run.replica);
+            let node = Arc::clone(&self.node);
             // After an error, the status shows that this node doesn't lead.
             run.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
         }
