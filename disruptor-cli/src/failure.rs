@@ -173,6 +173,7 @@ fn hint(error: &Error) -> Option<String> {
         GroupNotFound => "create it with `disruptor group create PIPELINE NAME`",
         PipelineExists => "choose another name, or change it with `disruptor pipeline apply FILE`",
         RouteNotFound => "check the URL; if it is right, the server is older than this CLI",
+        Partitioned => "name one partition: `disruptor service status NAME` lists them",
         NotService => "`disruptor service list` lists the services",
         NotReplicated => "`disruptor cluster lag` lists the replicated pipelines",
         NotJson => "an event is a JSON value; send other data with `--whole`",

@@ -57,6 +57,35 @@ impl Client {
 }
 
 impl Service {
+    /// Returns the partition that has this key, or this service if it has no partitions. Its requests go
+    /// straight to the partition's leader. Only a client's first call of this method asks the server.
+    ///
+    /// # Errors
+    /// Fails if the server can't be asked for the service's partitions.
+    pub fn partition(&self, key: impl std::fmt::Display) -> Result<Self> {
+        let names = match self.connection.partitions.get() {
+            Some(names) => names,
+            None => {
+                let names = self.partitions()?;
+                self.connection.partitions.get_or_init(|| names)
+            }
+        };
+        let index = (u64::from(crc32fast::hash(key.to_string().as_bytes())) * names.len() as u64) >> 32;
+        let Some(name) = names.get(index as usize) else { return Ok(self.clone()) };
+        let client = &self.log.client;
+        let connection = client.connections.get(&client.http, name, self.connection.encoding);
+        connection.prefer_leader();
+        Ok(Self { connection, log: client.pipeline(name) })
+    }
+
+    /// Returns the names of the service's partitions, each of which is a service. It is empty if there are none.
+    ///
+    /// # Errors
+    /// Fails if the server has no such service.
+    pub fn partitions(&self) -> Result<Vec<String>> {
+        self.log.client.http.json(&self.log.call("GET /api/v1/disruptor/{pipeline}/partitions"))
+    }
+
     /// Returns a handle whose calls and their replies travel as [postcard](https://docs.rs/postcard), also in its
     /// sessions. The service's input and reply need `stored_as_binary!`, unless they are numbers, text or
     /// bytes.

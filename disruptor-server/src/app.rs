@@ -188,7 +188,7 @@ impl App {
     /// Ends all open event streams, and makes every connection close after its current request.
     pub(crate) fn stop(&self) {
         // Clients can't reconnect to a stopping server, so keep their sessions from timing out.
-        for service in self.pipelines.kinds().services.all() {
+        for service in self.pipelines.services().all() {
             service.backend.hold_sessions();
         }
         self.is_stopping.store(true, Ordering::Relaxed);

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use clap::{Args, Parser, Subcommand};
 
 use crate::pipeline::STREAM;
-use crate::services::outputs_name;
+use crate::services::{ServiceHost, Services, outputs_name};
 use crate::{Builder, ClusterSettings, Error};
 
 /// The flags of a server. To add flags of your own, flatten this struct into your `clap` parser, and pass it
@@ -183,13 +183,20 @@ impl Builder {
 
     /// Runs the subcommand `replay`. A program with only one service needs no `--service`.
     fn replay(self, ReplayArguments { data, service, state_at }: ReplayArguments) -> ExitCode {
-        let chosen = match &service {
-            Some(wanted) => self.services.iter().find(|(name, _)| name == wanted),
-            None if self.services.len() == 1 => self.services.first(),
-            None => None,
+        // This tells each service how many partitions its targets have.
+        let services = match Services::new(&self.services) {
+            Ok(services) => services,
+            Err(problems) => {
+                print(format_args!("error: {}", crate::Error::from(problems)));
+                return ExitCode::from(2);
+            }
         };
-        let Some((name, backend)) = chosen else {
-            let names: Vec<_> = self.services.iter().map(|(name, _)| name.as_str()).collect();
+        let chosen = match &service {
+            Some(wanted) => services.get(wanted),
+            None => services.all().next().filter(|_| self.services.len() == 1),
+        };
+        let Some(ServiceHost { name, backend, .. }) = chosen.map(|host| &**host) else {
+            let names: Vec<_> = services.all().map(|host| host.name.as_str()).collect();
             print(format_args!(
                 "error: choose one of this program's services with --service: {}",
                 names.join(", ")

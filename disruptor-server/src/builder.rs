@@ -146,8 +146,13 @@ impl Builder {
     /// Serves a declared service at `POST /api/v1/disruptor/NAME/call` and `…/query`. The server stores the
     /// service's log as the pipeline `NAME`, and its output events as the pipeline `NAME-outputs`. In a
     /// cluster, the server replicates the service. See [`Served`] for an example.
+    ///
+    /// Each [partition](disruptor_service::Builder::partitions) has such pipelines, under the name `NAME-INDEX`.
     pub fn service<D: Declaration>(mut self, name: impl Into<String>, service: Served<D>) -> Self {
-        self.services.push((name.into(), Arc::new(service)));
+        let name = name.into();
+        for served in service.into_partitions() {
+            self.services.push((name.clone(), Arc::new(served)));
+        }
         self
     }
 

@@ -270,7 +270,7 @@ impl Running {
         drop(opener);
         // Each local service writes a snapshot as it stops, so that its next start needs no replay. The
         // replicated services aren't affected, because `cluster.stop` has already detached them.
-        for service in app.pipelines.kinds().services.all() {
+        for service in app.pipelines.services().all() {
             service.backend.stop();
         }
         busy.extend(app.pipelines.close(time_left()));

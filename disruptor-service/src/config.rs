@@ -3,12 +3,15 @@
 use std::any::Any;
 use std::fmt;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use disruptor_journal::Sequence;
 
+use crate::base::declaration::Declaration;
+use crate::base::partition::Partition;
 use crate::base::session::SessionEvent;
+use crate::channels::{TargetPartitions, Targets};
 use crate::handler::context::Context;
 use crate::ring::placement::Placement;
 use crate::stored::contract::Contract;
@@ -64,6 +67,9 @@ pub(crate) struct Config {
     pub(crate) always_clones_states: bool,
     pub(crate) timeout: Duration,
     pub(crate) max_backlog: usize,
+    pub(crate) partition: Option<Partition>,
+    /// Set when the service is connected to its targets.
+    pub(crate) target_partitions: OnceLock<TargetPartitions>,
     pub(crate) placement: Placement,
     /// `None` if clients get no sessions.
     pub(crate) grace: Option<Duration>,
@@ -91,6 +97,14 @@ pub(crate) struct Config {
 }
 
 impl Config {
+    pub(crate) fn target_partitions(&self) -> TargetPartitions {
+        self.target_partitions.get().cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn targets<D: Declaration>(&self) -> Targets {
+        Targets::new(D::TARGETS, &self.target_partitions())
+    }
+
     pub(crate) fn session_handlers_of(&self, stage: usize) -> Vec<SessionHandler> {
         let own = self.session_handlers.iter().filter(|(handler_stage, _)| *handler_stage == stage);
         own.map(|(_, handler)| handler.clone()).collect()
@@ -112,6 +126,8 @@ impl Default for Config {
             always_clones_states: false,
             timeout: Duration::from_secs(30),
             max_backlog: 100_000,
+            partition: None,
+            target_partitions: OnceLock::new(),
             placement: Placement::default(),
             grace: None,
             session_handlers: Vec::new(),

@@ -53,6 +53,7 @@ pub use base::declaration::{Declaration, Keeps, StageInfo, StageKind, Target};
 pub use base::error::{CallError, Error};
 pub use base::failure::{Failure, FailureKind};
 pub use base::identity::Caller;
+pub use base::partition::{MAX_PARTITIONS, Partition, PartitionKey};
 pub use base::session::{CloseReason, Session, SessionEvent};
 pub use base::skip::Skip;
 pub use base::status::{
@@ -103,6 +104,7 @@ macro_rules! disruptor {
 pub mod __private {
     pub use disruptor_pipeline::__private::*;
 
+    pub use crate::base::partition::hash_input;
     pub use crate::calls::clients::{LastReply, SendReplies};
     pub use crate::calls::retry::{Body, RepeatedInput};
     pub use crate::channels::Relay;

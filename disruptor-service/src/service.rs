@@ -20,6 +20,8 @@ use crate::base::declaration::{Declaration, Keeps};
 use crate::base::error::{CallError, Error};
 use crate::base::failure::{Failure, FailureKind};
 use crate::base::identity::Caller;
+use crate::base::partition::Partition;
+use crate::config::Config;
 use crate::base::status::{Phase, SnapshotStatus, Status};
 use crate::base::sync::lock;
 use crate::calls::pending::{Answer, Pending};
@@ -623,11 +625,26 @@ impl<D: Declaration> Service<D> {
         couriers::receive(&self.0.shared, request)
     }
 
+    /// Returns the partition that this handle runs, if the service has partitions.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn partition(&self) -> Option<Partition> {
+        self.0.shared.config.partition
+    }
+
+    /// Returns a detached service with the same handlers and settings, for another partition.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_partition(&self, partition: Partition) -> Self {
+        let Shared { config, recipe, .. } = &*self.0.shared;
+        Self::new(Shared::new(Config { partition: Some(partition), ..config.clone() }, Arc::clone(recipe)))
+    }
+
     /// Returns the names of the connected services to which this one sends.
     #[doc(hidden)]
     #[must_use]
     pub fn receivers(&self) -> Vec<String> {
-        let mut targets: Vec<_> = D::TARGETS.iter().map(|target| target.name.to_owned()).collect();
+        let mut targets: Vec<_> = self.0.shared.config.targets::<D>().channels().map(str::to_owned).collect();
         // An earlier build may have left a channel to a target that this build doesn't declare.
         targets.extend(self.status().channels.into_iter().map(|channel| channel.target));
         targets.sort();

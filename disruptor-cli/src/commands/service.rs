@@ -66,6 +66,9 @@ pub(crate) enum Service {
         /// See every call that was answered before, on any server; the default without --after and --stale
         #[arg(long)]
         linearizable: bool,
+        /// In a service with partitions, ask only the one that has this key
+        #[arg(long)]
+        key: Option<String>,
     },
     /// List the services with their phase
     #[command(visible_alias = "ls", after_help = "Example:\n  disruptor service list")]
@@ -155,10 +158,46 @@ impl Request {
 }
 
 impl Service {
+    /// Shows a row for each partition. One that fails doesn't keep the command from the others.
+    fn run_on_partitions(&self, client: &Client, shared: &Shared, partitions: &[String]) -> Result {
+        let mut rows = Vec::new();
+        let mut failure = None;
+        for name in partitions {
+            let status = match self {
+                Self::Restart { .. } => client.service(name).restart().map_err(CommandError::from),
+                Self::Snapshot { .. } => take_snapshot(client, shared, name),
+                Self::Upgrade { to, .. } => client.service(name).upgrade(*to).map_err(CommandError::from),
+                _ => client.service(name).status().map_err(CommandError::from),
+            };
+            match status {
+                Ok(status) => {
+                    rows.push(row(shared, name, &status));
+                    if let Some(it) = status.failure.filter(|_| status.phase == ServicePhase::Failed) {
+                        let failed = CommandError::failed(format!("`{name}`: {}", plain(&it.reason)));
+                        failure.get_or_insert(failed.help(plain(&it.help)));
+                    }
+                }
+                Err(error) => {
+                    rows.push(json!({"name": name, "phase": "unknown"}));
+                    failure.get_or_insert(error);
+                }
+            }
+        }
+        show(shared.output, &json!(rows), FIELDS)?;
+        failure.map_or(Ok(()), Err)
+    }
+
     pub(crate) fn run(self, shared: &Shared) -> Result {
         let client = client::connect(shared)?;
         // The reply stays raw JSON, so that large numbers keep all their digits.
         let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), shared.output, &reply);
+        if let Self::Status { name } | Self::Restart { name } | Self::Snapshot { name } | Self::Upgrade { name, .. } = &self {
+            // The request to the whole service then reports why it has failed.
+            let partitions = client.service(name).partitions().unwrap_or_default();
+            if !partitions.is_empty() {
+                return self.run_on_partitions(&client, shared, &partitions);
+            }
+        }
         let shows_builds = matches!(self, Self::Status { .. }) && !shared.output.is_data();
         let (status, name) = match self {
             Self::Call { request, id, binary } => {
@@ -170,8 +209,10 @@ impl Service {
                 let reply = client::send_keyed(shared, call)?;
                 return print(reply.map_err(|error| CommandError::of_change(error, 0, Some(&id)))?);
             }
-            Self::Query { request, query, after, stale, linearizable } => {
-                let (service, body) = (client.service(&request.name), request.body()?);
+            Self::Query { request, query, after, stale, linearizable, key } => {
+                let service = client.service(&request.name);
+                let service = key.map_or_else(|| Ok(service.clone()), |key| service.partition(key))?;
+                let body = request.body()?;
                 let query = query.into_iter().fold(request.to(&service), ServiceRequest::named);
                 let query = if stale { query.stale() } else { query };
                 let query = after.into_iter().fold(query, ServiceRequest::after);

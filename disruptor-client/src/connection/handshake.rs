@@ -81,9 +81,23 @@ pub(super) struct Timeouts {
 
 /// Connects through the server with this URL.
 pub(super) fn open(connection: &Connection, server: &str, timeouts: Timeouts) -> Result<Handshake> {
-    let http = &connection.http;
     let path = Call::new("GET /api/v1/disruptor/{pipeline}/connect", &[&connection.service]).path;
-    let mut url = format!("{server}{path}");
+    let mut relayed = format!("{server}{path}");
+    if connection.is_direct() {
+        let asked = format!("{relayed}?direct=true");
+        let mut url = asked.clone();
+        let opened = open_at(connection, server, &mut url, timeouts);
+        // The leader's own address may be out of this client's reach, as behind a load balancer.
+        if opened.is_ok() || url == asked {
+            return opened;
+        }
+    }
+    open_at(connection, server, &mut relayed, timeouts)
+}
+
+/// Follows redirects, and leaves the last one in `url`.
+fn open_at(connection: &Connection, server: &str, url: &mut String, timeouts: Timeouts) -> Result<Handshake> {
+    let http = &connection.http;
     let authorization = http.authorization()?;
     for _ in 0..=MAX_REDIRECTS {
         let uri: Uri =
@@ -103,7 +117,7 @@ pub(super) fn open(connection: &Connection, server: &str, timeouts: Timeouts) ->
         };
         match error {
             tungstenite::Error::Http(response) if matches!(response.status().as_u16(), 307 | 308) => {
-                url = http.redirected(&url, &response)?;
+                *url = http.redirected(url, &response)?;
             }
             tungstenite::Error::Http(response) => return refusal(connection, server, *response, stream),
             tungstenite::Error::Io(_) | tungstenite::Error::Protocol(ProtocolError::HandshakeIncomplete) => {
@@ -172,8 +186,9 @@ fn refusal(
         let reason = format!("a proxy or another program responds with `{}`", response.status());
         return Err(Error::unreachable(server, reason));
     }
-    // A proxy may refuse the upgrade itself, or remove `Upgrade`, which makes the request bad.
-    let concerns_socket = matches!(code, None | Some(Code::Unknown | Code::BadRequest));
+    // A proxy may refuse the upgrade itself, or remove `Upgrade`, which makes the request bad. A service
+    // with partitions takes calls without a key only over HTTP.
+    let concerns_socket = matches!(code, None | Some(Code::Unknown | Code::BadRequest | Code::Partitioned));
     if error.is_temporary() || !concerns_socket { Err(error) } else { Ok(Handshake::HttpOnly(error)) }
 }
 

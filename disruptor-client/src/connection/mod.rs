@@ -92,11 +92,15 @@ impl Drop for Connections {
 pub(crate) struct Connection {
     http: Arc<Http>,
     service: String,
-    encoding: Encoding,
+    pub(crate) encoding: Encoding,
     /// It grows only while the state is locked.
     builds: Builds,
     /// Set for good once a server has turned out not to offer WebSockets to this client.
     uses_http: AtomicBool,
+    /// Whether it asks to be redirected to the leader.
+    is_direct: AtomicBool,
+    /// The names of the service's partitions, once a caller has asked for one.
+    pub(crate) partitions: OnceLock<Vec<String>>,
     /// A fork must not touch the state: it has no thread for it, and its lock may be held for good.
     maker: Maker,
     state: Mutex<State>,
@@ -137,6 +141,8 @@ impl Connection {
     fn new(http: Arc<Http>, service: &str, encoding: Encoding, session: Option<ClientSession>) -> Self {
         Self {
             uses_http: AtomicBool::new(http.uses_proxy && session.is_none()),
+            is_direct: AtomicBool::new(false),
+            partitions: OnceLock::new(),
             http,
             service: service.to_owned(),
             encoding,
@@ -174,6 +180,9 @@ impl Connection {
     pub(crate) fn open_session(&self, on_close: OnClose) -> Arc<Self> {
         let session = Some(ClientSession::new(on_close));
         let connection = Arc::new(Self::new(Arc::clone(&self.http), &self.service, self.encoding, session));
+        if self.is_direct() {
+            connection.prefer_leader();
+        }
         connection.state().is_running = true;
         driver::spawn(&connection);
         connection
@@ -182,6 +191,16 @@ impl Connection {
     #[inline]
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
+    }
+
+    pub(crate) fn prefer_leader(&self) {
+        // Relaxed: the flag guards no other data, and a connection that misses it is only relayed.
+        self.is_direct.store(true, Ordering::Relaxed);
+    }
+
+    fn is_direct(&self) -> bool {
+        // Relaxed: as in `prefer_leader`.
+        self.is_direct.load(Ordering::Relaxed)
     }
 
     fn uses_http(&self) -> bool {

@@ -174,6 +174,7 @@ fn refused(
 ) -> TokenStream {
     let settings = &body.settings;
     let mut exprs: Vec<&Expr> = body.unused_exprs.iter().collect();
+    exprs.extend(&service.partition);
     let mut types: Vec<&Expr> = match &service.generated_fields {
         Some(fields) => fields.iter().map(|(_, kind)| kind).collect(),
         None => settings.event.iter().map(|event| &event.kind).collect(),

@@ -24,6 +24,8 @@ pub struct Service {
     pub reply_span: Option<Span>,
     /// The field and the type of the reply. `None` if the setting is missing or has an error.
     pub reply: Option<(TokenTree, Expr)>,
+    /// The function that returns the key of an input.
+    pub partition: Option<Expr>,
     /// The names of the settings that a service can't have, as they are written.
     pub unsupported: Vec<Ident>,
     /// The stages whose clauses contain a service-specific keyword.
@@ -136,7 +138,8 @@ impl Service {
         if let Some(reply) = self.reply_span {
             return Some(("reply", reply.into()));
         }
-        self.stages.iter().find_map(|(_, stage)| stage.word())
+        let partition = self.partition.as_ref().map(|key| ("partition", key.place()));
+        partition.or_else(|| self.stages.iter().find_map(|(_, stage)| stage.word()))
     }
 
     /// Returns what the clause of this stage declares.

@@ -51,6 +51,8 @@ pub enum Key {
     StackSize,
     /// `clear`
     Clear,
+    /// `partition`
+    Partition,
     /// `core`
     Core,
     /// `batch`
@@ -174,6 +176,13 @@ pub const SETTINGS: &[Row] = &[
         "the field that a call returns, and its type; this setting makes the pipeline a service",
         "not a service",
         "reply: result: Outcome;",
+    ),
+    row(
+        Key::Partition,
+        "partition",
+        "a function of `&input` that returns the key by which a service's calls are divided among partitions",
+        "no partitions",
+        "partition: Command::account;",
     ),
 ];
 

@@ -62,6 +62,10 @@ pub struct Definition {
     #[doc(hidden)]
     #[cfg_attr(feature = "describe", schemars(skip), schema(ignore))]
     pub service: Option<String>,
+    /// How many partitions there are, if `service` is one of them. Only servers set this key.
+    #[doc(hidden)]
+    #[cfg_attr(feature = "describe", schemars(skip), schema(ignore))]
+    pub partitions: Option<u32>,
 }
 
 impl Definition {

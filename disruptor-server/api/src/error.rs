@@ -91,6 +91,8 @@ pub enum Code {
     DiskFull,
     /// The pipeline isn't a service on this server, or the service has no queries.
     NotService,
+    /// The service has partitions, and the request must name one of them.
+    Partitioned,
     /// The pipeline is the log or the outputs of a service, and only the service may change it.
     OwnedByService,
     /// The body isn't a valid input or query of the service. Nothing was stored.

@@ -22,6 +22,20 @@ impl<T> Reply<T> {
     }
 }
 
+/// One of the partitions of a service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ServicePartition {
+    /// The name of the whole service.
+    pub service: String,
+    /// From 0 to `count - 1`.
+    pub index: u32,
+    /// How many partitions the service has.
+    pub count: u32,
+}
+
 /// The state of a service on one server.
 #[skip_serializing_none]
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -31,6 +45,8 @@ impl<T> Reply<T> {
 pub struct ServiceStatus {
     /// What the service is doing.
     pub phase: ServicePhase,
+    /// Present if this is a partition of a service.
+    pub partition: Option<ServicePartition>,
     /// The service has applied every log entry below this sequence.
     pub processed: i64,
     /// Every log entry below this sequence is committed.

@@ -62,7 +62,7 @@ impl Program {
             service: definition
                 .service
                 .as_ref()
-                .and_then(|name| pipelines.kinds().services.get(name).cloned()),
+                .and_then(|name| pipelines.services().get(name).cloned()),
             pipelines: pipelines.clone(),
             fitness: fitness.clone(),
             definition,

@@ -85,7 +85,7 @@ impl Cluster {
 
     /// Whether this program has a service with this name.
     pub(crate) fn has_service(&self, name: &str) -> bool {
-        self.pipelines.kinds().services.get(name).is_some()
+        self.pipelines.services().get(name).is_some()
     }
 
     /// Returns the last sequence that a linearizable read must wait for, which is -1 for a local pipeline.

@@ -100,7 +100,7 @@ impl Cluster {
     /// Returns the encoded response, or `None` if there is none to give.
     pub(super) fn respond(&self, request: &[u8]) -> Option<Vec<u8>> {
         let outcome = |result: Result<(), Refusal>| encode(&result.map_err(|it| one_line(&it.problems())));
-        let services = &self.pipelines.kinds().services;
+        let services = self.pipelines.services();
         Some(match postcard::from_bytes(request).ok()? {
             Request::Publish(pipeline, events) => encode(&self.publish_relayed(pipeline, &events)),
             Request::Messages(service, messages) => {

@@ -57,7 +57,7 @@ impl Cluster {
         pipelines.kinds().relay_through(Box::new(for_stages));
         let send =
             move |service: &str, messages: &[u8]| relay::send_messages(&for_channels, service, messages);
-        pipelines.kinds().services.connect_channels(Some(Arc::new(send))).expect("the services are checked");
+        pipelines.services().connect_channels(Some(Arc::new(send))).expect("the services are checked");
 
         // Another server's request must not start a replica before those on the disk are known.
         let one_at_a_time = pipelines.lock_changes();
@@ -97,7 +97,7 @@ impl Cluster {
             cluster.replicas.fitness().clocks.read();
             thread::sleep(INTERVAL);
         })?;
-        for host in self.pipelines.kinds().services.all() {
+        for host in self.pipelines.services().all() {
             let mut keeper = Keeper::new(Arc::clone(host));
             self.repeat("cluster-service", move |cluster| keeper.turn(cluster))?;
         }

@@ -157,10 +157,16 @@ impl Access {
         self.grant.as_ref().map_or("", |grant| &grant.name)
     }
 
-    /// Whether the token covers a pipeline. A token that covers a service also covers the service's outputs.
+    /// Whether the token covers a pipeline. A token that covers a service also covers its partitions and
+    /// its outputs.
     pub(super) fn allows(&self, app: &App, name: &str) -> bool {
         let Some(grant) = &self.grant else { return true };
         if grant.covers(name) {
+            return true;
+        }
+        if let Some(host) = app.pipelines.services().owner_of(name).filter(|host| host.partition.is_some())
+            && (grant.covers(&host.service) || host.name != name && grant.covers(&services::outputs_name(&host.service)))
+        {
             return true;
         }
         let Some(service) = name.strip_suffix(services::OUTPUTS_SUFFIX) else { return false };
@@ -171,7 +177,7 @@ impl Access {
         // service owns this pipeline or, if the pipeline isn't open, that this program has the service.
         match app.pipelines.get(name) {
             Some(hosted) => hosted.pipeline.spec().service.as_deref() == Some(service),
-            None => app.pipelines.kinds().services.get(service).is_some(),
+            None => app.pipelines.services().get(service).is_some(),
         }
     }
 

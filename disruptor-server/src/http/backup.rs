@@ -67,7 +67,7 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
         // Wait for any change of a pipeline to end, so that each pipeline is listed as open or as failed.
         let _one_at_a_time = app.pipelines.lock_changes();
         let all_targets = targets_by_pipeline(&app, replicated);
-        let services = app.pipelines.kinds().services.clone();
+        let services = app.pipelines.services().clone();
         let pipelines = all_targets.into_iter().map(|(name, mut targets)| {
             // A pipeline's *targets* are the pipelines in which it causes events. For a service, they include
             // the services that it sends messages to.

@@ -122,7 +122,7 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let (rule, pipeline_in_path) = RULES.find(method, uri.path()).ok()?;
     // Any server serves a route without a pipeline.
     let name = pipeline_in_path.as_deref()?;
-    if !needs_leader(rule.served_by, cluster, name) {
+    if !needs_leader(rule.served_by, cluster, name) || app.pipelines.services().partitions(name).is_some() {
         return None;
     }
     // If the pipeline holds a service's outputs, requests about its stages go to that service's leader.
@@ -138,7 +138,9 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
         Err(_) if is_read => return None,
         Err(failure) => return Some(Detour::Respond(failure.into_response())),
     };
-    if cluster.settings.redirect == Some(true) && can_redirect(rule.served_by, is_read, headers) {
+    let is_direct = rule.served_by == ServedBy::Connection
+        && uri.query().is_some_and(|query| query.split('&').any(|it| it == "direct=true"));
+    if (is_direct || cluster.settings.redirect == Some(true)) && can_redirect(rule.served_by, is_read, headers) {
         return Some(Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response)));
     }
     Some(Detour::Forward(leader))

@@ -173,7 +173,9 @@ fn authorize(
         }
     };
     let pipeline = pipeline.as_deref();
-    match identify_for_route(policy, headers, rule.reach, method, pipeline) {
+    // A ticket for a service is valid for all its partitions.
+    let whole = |name| if rule.reach == Reach::Service { app.pipelines.services().whole(name) } else { name };
+    match identify_for_route(policy, headers, rule.reach, method, pipeline.map(whole)) {
         Ok(grant) => access.grant = Some(grant),
         Err(_) if rule.reach == Reach::Public => {}
         Err(failure) => return Err(failure),

@@ -163,6 +163,7 @@ routes! {
     post "/api/v1/disruptor/{pipeline}/query" => service::query [Read, Service, Any],
     post "/api/v1/disruptor/{pipeline}/query/{name}" => service::named_query [Read, Service, Any],
     get "/api/v1/disruptor/{pipeline}/connect" => service::connect [Read, Service, Connection],
+    get "/api/v1/disruptor/{pipeline}/partitions" => service::list_partitions [Read, Service, Any],
     get "/api/v1/disruptor/{pipeline}/openapi.json" => service::service_contract [Read, Pipeline, Any],
     get "/api/v1/disruptor/{pipeline}/service" => service::service_status [Read, Pipeline, Any],
     post "/api/v1/disruptor/{pipeline}/service/skip" => service::skip_input [Admin, Pipeline, Leader],

@@ -103,6 +103,17 @@ fn checked_ttl_seconds(query: &TicketQuery) -> Result<u64> {
 /// Checks that the pipeline is open. If the ticket is for an end user (`query.subject`), the pipeline must
 /// also be a service.
 fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result {
+    let services = app.pipelines.services();
+    if query.subject.is_some() || query.connect == Some(true) {
+        let whole = services.whole(pipeline);
+        if whole != pipeline {
+            let failure = ApiError::bad_request(format!("`{pipeline}` is a partition of the service `{whole}`"));
+            return Err(failure.help(format!("create the ticket for `{whole}`: it is valid for all partitions")));
+        }
+        if services.partitions(pipeline).is_some() {
+            return Ok(());
+        }
+    }
     // Skip both checks for a replicated pipeline. It is closed for a moment during a failover, which is just
     // when browsers need new tickets.
     if is_replicated(app, pipeline) {

@@ -37,7 +37,7 @@ impl Observer {
             (Cause::Replication, Some(cluster)) => {
                 uptime < LEADER_SEARCH_TIME || is_catching_up(cluster, name)
             }
-            (Cause::Service, _) => self.pipelines.kinds().services.get(name).is_some_and(|service| {
+            (Cause::Service, _) => self.pipelines.services().get(name).is_some_and(|service| {
                 let status = service.status();
                 status.recovery.is_some() && status.failure.is_none() && status.missing_stages.is_empty()
             }),

@@ -63,7 +63,7 @@ impl Pipelines {
         let name = &definition.name;
         if let (None, Some(cluster)) = (definition.consistency, self.cluster())
             && !cluster.has_local(name)
-            && !self.kinds().services.is_outputs(&definition)
+            && !self.services.is_outputs(&definition)
         {
             let stored = cluster.replica_definition(name).and_then(|stored| stored.consistency);
             definition.consistency = stored.or(Some(Consistency::Quorum));
@@ -76,7 +76,7 @@ impl Pipelines {
     /// `definition.consistency`, because outputs are never replicated.
     fn assign_owner(&self, definition: Definition) -> Result<Definition, Vec<Problem>> {
         let stored_owner = self.current_definition(&definition.name).and_then(|stored| stored.service);
-        self.kinds().services.assign_owner(definition, stored_owner).map_err(|problem| vec![problem])
+        self.services.assign_owner(definition, stored_owner).map_err(|problem| vec![problem])
     }
 
     /// Creates a pipeline, unless there is one with this name.

@@ -35,6 +35,7 @@ use tokio::sync::Semaphore;
 
 use self::capacity::Capacity;
 use self::opening::Unopened;
+use crate::services::Services;
 use crate::pipeline::{Pipeline, STREAM, StageKinds, is_deleted, remove_leftovers, witness};
 use crate::stages::crashes::CrashWatch;
 use crate::util::lock;
@@ -81,6 +82,8 @@ pub(crate) struct Pipelines {
     crashes: CrashWatch,
     lock: DirectoryLock,
     kinds: RwLock<StageKinds>,
+    /// Those of `kinds`, for requests that shouldn't wait for its lock.
+    services: Services,
     open: RwLock<BTreeMap<String, Arc<Hosted>>>,
     unopened: Unopened,
     capacity: Capacity,
@@ -117,6 +120,7 @@ impl Pipelines {
             directory: directory.to_owned(),
             crashes,
             lock,
+            services: kinds.services.clone(),
             kinds: RwLock::new(kinds),
             open: RwLock::default(),
             unopened: Unopened::new(names),
@@ -133,6 +137,10 @@ impl Pipelines {
 
     pub(crate) fn kinds(&self) -> StageKinds {
         self.kinds.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn services(&self) -> &Services {
+        &self.services
     }
 
     /// Sets the stage kinds and permissions. The permissions also apply to the stages and inputs that run.

@@ -338,7 +338,7 @@ impl Pipelines {
     /// retries and reports the error.
     fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
         let stored_owner = None;
-        let definition = self.kinds().services.assign_owner(definition, stored_owner).ok()?;
+        let definition = self.services.assign_owner(definition, stored_owner).ok()?;
         // A service has two pipelines: its log, which has the service's name, and one for its outputs. Before
         // creating the outputs, open the log, which determines the sequence at which the outputs start.
         if let Some(log_name) = &definition.service

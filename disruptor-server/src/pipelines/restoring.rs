@@ -199,7 +199,7 @@ impl Pipelines {
     /// - `Later` if a pipeline with this name is only half restored.
     /// - `Conflict` otherwise. The client may then skip this pipeline's restore.
     fn check_name_is_unused(&self, name: &str) -> Result {
-        if let Some(host) = self.kinds().services.owner_of(name) {
+        if let Some(host) = self.services.owner_of(name) {
             let text = format!("this server runs the service `{}`, which is using `{name}`", host.name);
             let help = "stop the server, and restore with `disruptor restore --data DIRECTORY`";
             return Err(Refusal::Conflict(Problem::new(text).help(help)));

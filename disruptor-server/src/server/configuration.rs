@@ -163,6 +163,7 @@ pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) 
 /// would replay unrelated events as calls, or would miss its real log and start with an empty state.
 pub(super) fn check_service_directories(builder: &Builder) -> Result {
     for host in builder.kinds.services.all() {
+        host.check_partitions(|name| read_definition(&builder.data.join(name)).ok()).map_err(|it| vec![it])?;
         let service = &host.name;
         let log_directory = builder.data.join(service);
         let outputs_directory = builder.data.join(outputs_name(service));

@@ -11,7 +11,7 @@ use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
 use disruptor_service::__private::{Hello, RenewLease, WriteJson};
 use disruptor_service::{
-    CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Phase, Service,
+    CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Partition, Phase, Service,
     StageInfo, Status,
 };
 use disruptor_topology::Topology;
@@ -82,6 +82,7 @@ forwarded! {
     fn set_voters(&self, own_name: &str, names: Vec<String>);
     fn unrecorded_build(&self, own_name: &str) -> Option<Vec<u8>>;
     fn note_build(&self, voter: &str, build: &[u8]);
+    fn partition(&self) -> Option<Partition>;
     fn may_lead(&self) -> bool;
     fn lead(&self);
     fn detach(&self);
@@ -122,6 +123,9 @@ pub(crate) trait Backend: Forwarded + fmt::Debug + Send + Sync {
         caller: Option<&Caller>,
         arrived: Instant,
     ) -> Result<Responding, RequestError>;
+    fn has_partition_key(&self) -> bool;
+    /// Returns the hash of the key of a call.
+    fn hash_key(&self, body: &[u8]) -> Result<u32, RequestError>;
     /// Returns the likely size of the next reply to a call.
     fn expected_reply_bytes(&self) -> usize;
     /// Opens a client's connection, once the calls of its earlier connection are processed or lost.

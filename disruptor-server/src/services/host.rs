@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use disruptor_api::Definition;
 use disruptor_engine::{Options, Sequence, Stream};
 use disruptor_service::__private::{RenewLease, WriteJson};
-use disruptor_service::Isolation;
+use disruptor_service::{Isolation, Partition};
 
 use super::log_stages::LogStages;
 use super::replica::ReplicaState;
@@ -20,7 +20,10 @@ use crate::util::{lock, log};
 /// A service on this server.
 #[derive(Debug)]
 pub(crate) struct ServiceHost {
+    /// The name of the log: that of the service, followed by `-INDEX` for a partition.
     pub(crate) name: String,
+    pub(crate) service: String,
+    pub(crate) partition: Option<Partition>,
     pub(crate) backend: Arc<dyn Backend>,
     /// Held while the service is attached, promoted or detached, so that these steps happen in order.
     streams: Mutex<Streams>,
@@ -93,9 +96,12 @@ impl Streams {
 }
 
 impl ServiceHost {
-    pub(super) fn new(name: &str, backend: Arc<dyn Backend>) -> Self {
+    pub(super) fn new(service: &str, backend: Arc<dyn Backend>) -> Self {
+        let partition = backend.partition();
         Self {
-            name: name.to_owned(),
+            name: partition.map_or_else(|| service.to_owned(), |it| it.name(service)),
+            service: service.to_owned(),
+            partition,
             backend,
             streams: Mutex::default(),
             replica: ReplicaState::default(),

@@ -15,6 +15,7 @@
 //! | `query_input` | what the function of a query takes |
 //! | `contract` | the service's types as OpenAPI |
 //! | `ownership` | marks and protects the pipelines of a service |
+//! | `partitions` | the services that one service's keys are divided among |
 //! | `host` | runs a service while both of its pipelines are open |
 //! | `placement` | applies the configured cores and wait strategies |
 //! | `replica`, `readiness` | what is known about this server's replica, and whether it may lead |
@@ -32,6 +33,7 @@ mod host;
 mod last_calls;
 mod log_stages;
 mod ownership;
+mod partitions;
 mod placement;
 mod query_input;
 mod readiness;
@@ -40,7 +42,7 @@ mod reply;
 mod report;
 mod served;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -55,6 +57,7 @@ pub(crate) use host::{Link, LogAccess, LogState, ServiceHost};
 pub(crate) use last_calls::find_last_calls;
 pub(crate) use log_stages::log_latencies;
 pub(crate) use ownership::write_protection;
+pub(crate) use partitions::Partitions;
 pub use query_input::{QueryInput, WithCaller};
 pub(crate) use replica::OutputsState;
 pub(crate) use reply::{Replied, RequestError, Responding};
@@ -93,6 +96,24 @@ fn check_query_names(service: &str, names: &[String]) -> Vec<Problem> {
     problems
 }
 
+/// Returns why a server can't run a service.
+fn check_service(ServiceHost { service, partition, backend, .. }: &ServiceHost) -> Option<Problem> {
+    let max_bytes = MAX_NAME_BYTES - partition.map_or(0, |it| format!("-{}", it.count - 1).len());
+    let (text, help) = if service.len() > max_bytes || !is_plain_name(service) {
+        let text = format!("`{}` isn't a valid name for a service", service.escape_debug());
+        (text, format!("use 1 to {max_bytes} ASCII letters, digits, `-` and `_`"))
+    } else if !matches!(backend.phase(), (Phase::Detached, _)) {
+        let help = "pass its builder to `Served::new`, without starting it";
+        (format!("the service `{service}` is already running"), help.to_owned())
+    } else if backend.has_partition_key() && partition.is_none() {
+        let help = "call `partitions` on its builder, with a number that can't change later";
+        (format!("the service `{service}` declares `partition`, but no number of partitions"), help.to_owned())
+    } else {
+        return None;
+    };
+    Some(Problem::new(text).help(help))
+}
+
 /// Whether the definition describes the log of a service.
 pub(crate) fn is_log(definition: &Definition) -> bool {
     // Both pipelines of a service name it in `service`, but only the log has the service's own name.
@@ -101,39 +122,42 @@ pub(crate) fn is_log(definition: &Definition) -> bool {
 
 /// The services of one server, by name.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Services(Arc<BTreeMap<String, Arc<ServiceHost>>>);
+pub(crate) struct Services {
+    hosts: Arc<BTreeMap<String, Arc<ServiceHost>>>,
+    partitioned: Arc<BTreeMap<String, Vec<Arc<ServiceHost>>>>,
+}
 
 impl Services {
     /// Checks the services, and connects the channels between them. Fails if a name is invalid, if two
     /// services would share a pipeline, if a service already runs, or if a channel can't be connected.
     pub(crate) fn new(added: &[(String, Arc<dyn Backend>)]) -> Result<Self, Vec<Problem>> {
-        let mut hosts = BTreeMap::new();
+        let added = Vec::from_iter(added.iter().map(|(name, it)| Arc::new(ServiceHost::new(name, it.clone()))));
         let mut problems = Vec::new();
-        // A service `NAME` needs the pipelines `NAME` and `NAME-outputs`, so no other service may be named
-        // `NAME-outputs`.
-        let is_outputs_name = |name: &String| added.iter().any(|(other, _)| outputs_name(other) == *name);
-        for (name, backend) in added {
-            problems.extend(check_query_names(name, &backend.query_names()));
-            let is_running = || !matches!(backend.phase(), (Phase::Detached, _));
-            if name.len() > MAX_NAME_BYTES || !is_plain_name(name) {
-                let text = format!("`{}` isn't a valid name for a service", name.escape_debug());
-                let help = format!("use 1 to {MAX_NAME_BYTES} ASCII letters, digits, `-` and `_`");
-                problems.push(Problem::new(text).help(help));
-            } else if hosts.contains_key(name) || is_outputs_name(name) {
-                let text = format!("two services need the pipeline `{name}`");
+        let mut needed = BTreeSet::new();
+        let mut partitioned = BTreeMap::<_, Vec<_>>::new();
+        for host in &added {
+            let ServiceHost { name, service, partition, backend, .. } = &**host;
+            let mut names = vec![name];
+            if partition.is_none_or(|it| it.index == 0) {
+                problems.extend(check_query_names(service, &backend.query_names()));
+                problems.extend(check_service(host));
+                // Requests and the configuration use the whole service's name, so no other may have it.
+                names.extend(partition.map(|_| service));
+            }
+            let mut pipelines = names.into_iter().flat_map(|name| [name.clone(), outputs_name(name)]);
+            if let Some(name) = pipelines.find(|name| !needed.insert(name.clone())) {
+                let text = format!("two services need the pipeline `{}`", name.escape_debug());
                 problems.push(Problem::new(text).help("rename one of the services"));
-            } else if is_running() {
-                let text = format!("the service `{name}` is already running");
-                problems
-                    .push(Problem::new(text).help("pass its builder to `Served::new`, without starting it"));
-            } else {
-                hosts.insert(name.clone(), Arc::new(ServiceHost::new(name, Arc::clone(backend))));
+            }
+            if partition.is_some() {
+                partitioned.entry(service.clone()).or_default().push(Arc::clone(host));
             }
         }
         if !problems.is_empty() {
             return Err(problems);
         }
-        let services = Self(Arc::new(hosts));
+        let hosts = added.into_iter().map(|host| (host.name.clone(), host)).collect();
+        let services = Self { hosts: Arc::new(hosts), partitioned: Arc::new(partitioned) };
         // `None` means that messages can't reach other servers. In a cluster, `Cluster::start`
         // later connects the channels again, with a relay to the other servers.
         services.connect_channels(None).map_err(|error| vec![Problem::new(error.to_string())])?;
@@ -145,7 +169,7 @@ impl Services {
     pub(crate) fn connect_channels(&self, relay: Option<Relay>) -> Result<(), disruptor_service::Error> {
         let mut channels = Channels::new().relay(relay);
         for host in self.all() {
-            channels = host.backend.add_to(channels, &host.name);
+            channels = host.backend.add_to(channels, &host.service);
         }
         channels.connect()
     }
@@ -160,11 +184,11 @@ impl Services {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&Arc<ServiceHost>> {
-        self.0.get(name)
+        self.hosts.get(name)
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &Arc<ServiceHost>> {
-        self.0.values()
+        self.hosts.values()
     }
 
     /// Tells each service that this server is part of a cluster. Call this before any pipeline opens.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use disruptor_api::{Consistency, Definition, Problem};
 
-use super::{Services, is_log, outputs_name};
+use super::{OUTPUTS_SUFFIX, Services, is_log, outputs_name};
 
 /// Explains why only the service may write to a pipeline. Returns `None` if no service owns the pipeline.
 pub(crate) fn write_protection(definition: &Definition) -> Option<Problem> {
@@ -41,6 +41,10 @@ impl Services {
             return Err(problem.help("remove the key; a program adds a service with `Builder::service`"));
         }
         definition.service = owner;
+        // A program that doesn't run the service leaves its partitions as they are stored.
+        if let Some(host) = self.owner_of(&definition.name) {
+            definition.partitions = host.partition.map(|it| it.count);
+        }
         if definition.service.is_some() && !is_log(&definition) {
             // The pipeline holds the service's outputs. They are never replicated, because each replica of
             // the service computes the same outputs itself.
@@ -61,6 +65,17 @@ impl Services {
         pipelines: &mut Vec<Definition>,
         is_cluster: bool,
     ) -> Result<(), Problem> {
+        // What is configured for a whole service holds for each partition that has no entry of its own.
+        for (service, partitions) in self.partitioned.iter() {
+            for name_of in [str::to_owned, outputs_name] {
+                let whole = take_definition(pipelines, &name_of(service));
+                pipelines.extend(partitions.iter().map(|host| {
+                    let mut definition = whole.clone();
+                    definition.name = name_of(&host.name);
+                    definition
+                }));
+            }
+        }
         let mut take_with_owner = |name: &str| {
             let stored_owner = None;
             self.assign_owner(take_definition(pipelines, name), stored_owner)
@@ -121,6 +136,11 @@ impl Services {
             }
         }
         let name = &definition.name;
+        if let Some(partitions) = self.partitions(name.strip_suffix(OUTPUTS_SUFFIX).unwrap_or(name)) {
+            let text = format!("the name `{name}` belongs to a service with partitions");
+            let help = format!("choose another name, or change a partition, such as `{}`", partitions[0].name);
+            problems.push(Problem::new(text).at("/name").help(help));
+        }
         let Some(service) = self.owning_service(definition) else { return problems };
         // The pipeline belongs to a service, so no input may publish to it.
         if !definition.inputs.is_empty() {

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use disruptor_runtime::Sequence;
-use disruptor_service::__private::{Body, Hello, WriteJson};
+use disruptor_service::__private::{Body, Hello, WriteJson, hash_input};
 use disruptor_service::{
-    Answer, BoxError, CallError, Caller, Channels, Declaration, Error, Keeps, Request, Service, StageInfo,
+    Answer, BoxError, CallError, Caller, Channels, Declaration, Error, Keeps, Partition, Request, Service, StageInfo,
     State,
 };
 use disruptor_topology::Topology;
@@ -28,7 +28,7 @@ use super::reply::{Replied, RequestError, Responding};
 
 /// Parses the requests' bodies, and returns a future that runs the queries. Returns an error if a body isn't
 /// of the query's type. As closures, queries of different types fit into one list.
-type StartQuery<D> = Box<
+type StartQuery<D> = Arc<
     dyn Fn(
             Service<D>,
             &[&[u8]],
@@ -179,6 +179,19 @@ impl<D: Declaration> Served<D> {
         self.named_query::<S, Q, R, STAGE>(name, read).add_schemas_to_last::<Q::Body, R>()
     }
 
+    /// Returns this service, which is the first partition if it has any, followed by the others.
+    pub(crate) fn into_partitions(self) -> Vec<Self> {
+        let others = Partition::all(self.service.partition().map_or(0, |first| first.count)).skip(1);
+        let copy = |it: &AddedQuery<D>| AddedQuery { name: it.name.clone(), start: it.start.clone(), schemas: it.schemas };
+        let mut all = Vec::from_iter(others.map(|partition| Self {
+            service: self.service.for_partition(partition),
+            formats: Arc::clone(&self.formats),
+            queries: self.queries.iter().map(copy).collect(),
+        }));
+        all.insert(0, self);
+        all
+    }
+
     /// Gives the query that was just added the schemas of its body and its result.
     fn add_schemas_to_last<Q: JsonSchema, R: JsonSchema>(mut self) -> Self {
         let last = self.queries.last_mut().expect("a query was just added");
@@ -202,7 +215,7 @@ impl<D: Declaration> Served<D> {
         R: Serialize + Send + 'static,
     {
         let read = Arc::new(read);
-        let start: StartQuery<D> = Box::new(move |service, bodies, caller, limits, payer| {
+        let start: StartQuery<D> = Arc::new(move |service, bodies, caller, limits, payer| {
             let read = Arc::clone(&read);
             // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another query.
             let queries = parse_queries::<Q>(bodies, caller)?;
@@ -291,7 +304,7 @@ impl<D: Declaration> Served<D> {
         let read = Arc::new(read);
         let combine = Arc::new(combine);
         let turns = Arc::new(Turns::new());
-        let start: StartQuery<D> = Box::new(move |service, bodies, caller, limits, payer| {
+        let start: StartQuery<D> = Arc::new(move |service, bodies, caller, limits, payer| {
             let (read, combine, turns) = (Arc::clone(&read), Arc::clone(&combine), Arc::clone(&turns));
             // Parse outside the future. If the body isn't a `Q`, `Backend::query` can then try another query.
             let mut queries = parse_queries::<Q>(bodies, caller)?;
@@ -417,6 +430,14 @@ impl<D: Declaration> Backend for Served<D> {
             let answer = answer.await?;
             Replied::new(answer.sequence, |text| (formats.write_json)(answer.value, text))
         }))
+    }
+
+    fn has_partition_key(&self) -> bool {
+        D::PARTITION_KEY.is_some()
+    }
+
+    fn hash_key(&self, body: &[u8]) -> Result<u32, RequestError> {
+        self.formats.parse(body).and_then(|input| hash_input::<D>(&input)).map_err(|reason| CallError::Invalid { reason }.into())
     }
 
     fn expected_reply_bytes(&self) -> usize {

@@ -22,6 +22,8 @@ pub trait Declaration: 'static {
     const TOPOLOGY: &'static Topology;
     /// The services to which the stages send.
     const TARGETS: &'static [Target] = &[];
+    /// Hashes the key that the setting `partition` gives an input.
+    const PARTITION_KEY: Option<fn(&Self::Input) -> u32> = None;
 
     /// Creates the event of a slot.
     fn event() -> Self::Event;
@@ -128,11 +130,15 @@ pub enum StageKind {
     Effect,
 }
 
+/// Returns the hash of the key of an encoded input.
+pub(crate) type HashStored = fn(&[u8]) -> Result<u32, String>;
+
 /// A service to which a declaration sends.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
     pub(crate) name: &'static str,
     pub(crate) input: fn() -> InputType,
+    pub(crate) hash: HashStored,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

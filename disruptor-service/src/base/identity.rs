@@ -8,12 +8,15 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use super::partition::Partition;
 use super::session::{Session, SessionEvent};
 use super::sync::lock;
 
 const TOKEN: &str = "token:";
 const USER: &str = "user:";
 const SERVICE: &str = "service:";
+/// Only a log has this prefix. Each partition of a sender needs its own position in the receiver.
+const PARTITION: &str = "partition:";
 
 /// The regular expression in the JSON schema of a `Caller`.
 const PATTERN: &str = "^(token|user|service):";
@@ -75,7 +78,21 @@ impl Caller {
     }
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        if Self::is_of_client(text) || text.starts_with(SERVICE) { Some(Self(text.into())) } else { None }
+        let is_valid = Self::is_of_client(text) || text.starts_with(SERVICE) || text.starts_with(PARTITION);
+        is_valid.then(|| Self(text.into()))
+    }
+
+    /// Returns how a receiver's log names the sender of a message.
+    pub(crate) fn sender(service: &str, partition: Option<Partition>) -> Self {
+        partition.map_or_else(|| Self::service(service), |it| Self([PARTITION, &it.name(service)].concat().into()))
+    }
+
+    /// Returns the caller that the stages see, to which all partitions of a sender are one service.
+    pub(crate) fn of_entry(text: &str) -> Option<Self> {
+        match text.strip_prefix(PARTITION) {
+            Some(partition) => Some(Self::service(partition.rsplit_once('-')?.0)),
+            None => Self::parse(text),
+        }
     }
 }
 

@@ -15,6 +15,7 @@ pub(crate) mod declaration;
 pub(crate) mod error;
 pub(crate) mod failure;
 pub(crate) mod identity;
+pub(crate) mod partition;
 pub(crate) mod relaxed;
 pub(crate) mod session;
 pub(crate) mod skip;

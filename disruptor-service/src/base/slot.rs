@@ -2,6 +2,7 @@
 
 use disruptor_journal::Sequence;
 
+use super::partition::Partition;
 use super::stamp::Stamp;
 
 /// A slot of the ring: the user's event, and the header that the service adds.
@@ -103,7 +104,15 @@ impl Header {
 
     /// Returns a unique key for the call, which an effect gets as its argument `effect_key`.
     #[must_use]
-    pub fn effect_key(&self) -> String {
+    pub fn effect_key(&self, partition: Option<Partition>) -> String {
+        let key = self.key_in_log();
+        match partition {
+            Some(Partition { index, .. }) => format!("p{index}-{key}"),
+            None => key,
+        }
+    }
+
+    fn key_in_log(&self) -> String {
         // A log that was restored from a backup gives old sequences to new calls, so the key includes `time`.
         let Self { sequence, time, timer, .. } = self;
         if self.has(Self::SCHEDULED) {

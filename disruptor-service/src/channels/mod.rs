@@ -17,6 +17,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `to` | what a stateful stage sends with |
+//! | `targets` | the channel that carries a message |
 //! | `outbox`, `table` | the two ends, and all decisions about them |
 //! | `request`, `route` | what a courier asks a receiver, and how it finds that one |
 //!
@@ -26,6 +27,7 @@ pub(crate) mod outbox;
 pub(crate) mod request;
 pub(crate) mod route;
 pub(crate) mod table;
+mod targets;
 mod to;
 
 pub(crate) use outbox::Message;
@@ -33,4 +35,5 @@ pub(crate) use request::Batch;
 pub use route::Relay;
 pub(crate) use route::{Route, resolve};
 pub(crate) use table::{ChannelPorts, Inboxes, MAX_BACKLOG_BYTES, Outboxes, SavedChannels};
+pub(crate) use targets::{TargetPartitions, Targets};
 pub use to::{Receiver, To, sender, target};

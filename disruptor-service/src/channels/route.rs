@@ -5,8 +5,10 @@
 
 use std::sync::{Arc, Weak};
 
+use super::targets::TargetPartitions;
 use crate::base::declaration::{InputType, Target};
 use crate::base::identity::Caller;
+use crate::base::partition::Partition;
 
 /// Brings a request to the leader of the named service in another process, and returns the answer.
 #[doc(hidden)]
@@ -16,11 +18,14 @@ pub type Relay = Arc<dyn Fn(&str, &[u8]) -> Result<Vec<u8>, String> + Send + Syn
 pub(crate) trait Endpoint: Send + Sync {
     fn leads(&self) -> bool;
     fn receive(&self, request: &[u8]) -> Vec<u8>;
-    fn set_route(&self, route: Route);
+    fn set_route(&self, route: Route, targets: TargetPartitions);
 }
 
 pub(crate) struct Member {
+    /// The service's name, followed by `-INDEX` for a partition.
     pub(crate) name: String,
+    pub(crate) service: String,
+    pub(crate) partition: Option<Partition>,
     pub(crate) input: InputType,
     pub(crate) targets: &'static [Target],
     /// Weak, because services may send to each other.
@@ -30,10 +35,10 @@ pub(crate) struct Member {
 /// Returns true if a declaration's `target` names this service. A declaration writes `_` for each `-` in a
 /// service's name.
 pub(crate) fn is_same_name(target: &str, service: &str) -> bool {
-    target == service.replace('-', "_")
+    target.replace('-', "_") == service.replace('-', "_")
 }
 
-/// Returns the index in `services` of the service that `target` names. Fails if there is no such service, or
+/// Returns the first index in `services` of the service that `target` names. Fails if there is no such service, or
 /// if its input isn't the type that `sender` sends to it. `input_of` returns the input type of the service
 /// with a given index.
 pub(crate) fn resolve(

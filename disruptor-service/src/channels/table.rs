@@ -6,7 +6,7 @@
 //! how many messages the target has confirmed. Only that entry removes them from the outbox.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use disruptor_engine::Receipt;
@@ -14,7 +14,7 @@ use disruptor_engine::fields::{Fields, put_bytes};
 use event_listener::Event;
 
 use super::outbox::Outbox;
-use crate::base::declaration::Target;
+use super::targets::Targets;
 use crate::base::error::CallError;
 use crate::base::relaxed::Number;
 use crate::base::status::{ChannelState, ChannelStatus};
@@ -27,7 +27,7 @@ pub(crate) const MAX_BACKLOG_BYTES: usize = 64 << 20;
 /// By the sender's [caller](crate::Caller::as_str).
 pub(crate) type Inboxes = BTreeMap<String, Position>;
 
-/// By the name that the declaration gives the target.
+/// By the name that the declaration gives the target, followed by `-INDEX` for a partition.
 pub(crate) type Outboxes = BTreeMap<String, Outbox>;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -107,20 +107,32 @@ pub(crate) struct ChannelPorts {
     pub(crate) changed: Event,
     /// What the memory budget allows for one outbox, or 0 until the collector has asked it.
     max_bytes: Number,
+    /// Set by `restore`.
+    targets: OnceLock<Targets>,
 }
 
 impl ChannelPorts {
     /// Replaces all inboxes and outboxes with those of a snapshot. `targets` are the ones that this build
     /// declares.
-    pub(crate) fn restore(&self, saved: SavedChannels, targets: &[Target]) {
+    pub(crate) fn restore(&self, saved: SavedChannels, targets: Targets) {
         let SavedChannels { inboxes, mut outboxes } = saved;
         // A snapshot has no outbox for a target that never got a message, but `send` expects one for each
         // declared target.
-        for target in targets {
-            outboxes.entry(target.name.to_owned()).or_default();
+        for channel in targets.channels() {
+            outboxes.entry(channel.to_owned()).or_default();
         }
+        self.targets.set(targets).expect("a run restores its channels once");
         *lock(&self.inboxes) = inboxes;
         *lock(&self.outboxes) = outboxes;
+    }
+
+    pub(crate) fn targets(&self) -> &Targets {
+        self.targets.get().expect("the channels are restored before the stages run")
+    }
+
+    /// Returns true if this build has the channel, or if messages of an earlier build still wait in it.
+    pub(crate) fn is_in_use(&self, name: &str, outbox: &Outbox) -> bool {
+        outbox.len() > 0 || self.targets().channels().any(|channel| channel == name)
     }
 
     pub(crate) fn save(&self) -> SavedChannels {
@@ -167,8 +179,9 @@ impl ChannelPorts {
 
     /// Adds a message to an outbox, and returns true if the outbox is then full.
     pub(crate) fn send(&self, target: &str, time: u64, input: &[u8], max_backlog: usize) -> bool {
+        let channel = self.targets().channel_of(target, input);
         let mut outboxes = lock(&self.outboxes);
-        let outbox = outboxes.get_mut(target).expect("each declared target has an outbox");
+        let outbox = outboxes.get_mut(channel).expect("each declared target has an outbox");
         outbox.push(time, input);
         self.is_full(outbox, max_backlog)
     }
@@ -224,11 +237,11 @@ impl ChannelPorts {
     }
 
     /// Returns the status of each outgoing channel that this build declares, or that still has messages.
-    pub(crate) fn status(&self, targets: &[Target], max_backlog: usize) -> Vec<ChannelStatus> {
+    pub(crate) fn status(&self, max_backlog: usize) -> Vec<ChannelStatus> {
         let outboxes = lock(&self.outboxes);
         let progress = lock(&self.progress);
         let mut channels = Vec::new();
-        for (target, outbox) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, targets)) {
+        for (target, outbox) in outboxes.iter().filter(|(name, outbox)| self.is_in_use(name, outbox)) {
             let Progress { confirmed, problem } = progress.get(target).cloned().unwrap_or_default();
             let sent = outbox.total_sent();
             // The target confirms messages before the log records their delivery, so `confirmed` is usually
@@ -270,9 +283,4 @@ impl ChannelPorts {
         };
         outbox.len() >= max_backlog || outbox.bytes() >= max_bytes
     }
-}
-
-/// Returns true if this build declares the target, or if messages of an earlier build still wait for it.
-pub(crate) fn is_in_use(name: &str, outbox: &Outbox, targets: &[Target]) -> bool {
-    outbox.len() > 0 || targets.iter().any(|target| target.name == name)
 }

@@ -6,6 +6,7 @@ use std::marker::PhantomData;
 use disruptor_journal::EncodeBuffer;
 
 use crate::base::declaration::{Declaration, InputType, Target};
+use crate::base::partition::hash_stored;
 use crate::handler::context::Context;
 use crate::stored::codec::encode_input;
 
@@ -85,7 +86,11 @@ impl<S> Sender for To<S> {
 /// `To<S>`, so `T::Service` is the receiver `S`.
 #[must_use]
 pub const fn target<T: Sender<Service: Receiver>>(name: &'static str) -> Target {
-    Target { name, input: InputType::of::<<T::Service as Receiver>::Declaration> }
+    Target {
+        name,
+        input: InputType::of::<<T::Service as Receiver>::Declaration>,
+        hash: hash_stored::<<T::Service as Receiver>::Declaration>,
+    }
 }
 
 /// Creates one worker's sending end of a channel. `T` is the channel's declared type, `To<S>`, and `target`

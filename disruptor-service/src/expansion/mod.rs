@@ -21,6 +21,7 @@ pub use std::result::Result::Ok;
 
 pub use disruptor_pipeline::HandlerResult;
 
+pub use crate::base::partition::key_hash;
 pub use crate::base::slot::{Header, Slot};
 pub use crate::channels::{sender, target};
 pub use crate::handler::state::Kept;

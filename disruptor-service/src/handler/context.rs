@@ -17,6 +17,7 @@ use twox_hash::XxHash64;
 use super::follow_up::within_limit;
 use crate::base::declaration::Declaration;
 use crate::base::identity::{Caller, Identities, Identity};
+use crate::base::partition::Partition;
 use crate::base::session::Session;
 use crate::base::slot::Header;
 use crate::base::sync::{duration_nanos, nanos, time};
@@ -107,6 +108,7 @@ pub struct Context {
     pub(crate) random_shift_nanos: i64,
     worker: u64,
     workers: u64,
+    partition: Partition,
     resharded_at: Sequence,
     limits: Limits,
     input: InputEncoder,
@@ -139,6 +141,7 @@ impl Context {
             seed: XxHash64::oneshot(worker as u64, stage.id.as_bytes()),
             worker: worker as u64,
             workers: workers as u64,
+            partition: Partition { index: 0, count: 1 },
             resharded_at: stage.resharded_at,
             limits,
             input,
@@ -146,6 +149,12 @@ impl Context {
             identities,
             message: Vec::new(),
         }
+    }
+
+    /// Makes the ids and the random numbers differ from those of the other partitions.
+    pub(crate) fn set_partition(&mut self, partition: Partition) {
+        self.partition = partition;
+        self.seed = XxHash64::oneshot(self.seed, &partition.index.to_le_bytes());
     }
 
     /// Returns who has made the call, or whose session opens or closes.
@@ -272,15 +281,16 @@ impl Context {
         self.header.version
     }
 
-    /// Returns a new id. A stage's ids start at 1 and are unique, even across the workers of a shard.
+    /// Returns a new id. A stage's ids start at 1 and are unique, even across partitions and the workers of a
+    /// shard.
     #[inline]
     pub fn next_id(&mut self) -> u64 {
         self.fail_if_before_reshard("next_id");
         let earlier_ids = self.ids;
         self.ids += 1;
-        // The workers' ids interleave: the first worker of three has 1, 4, 7 and so on.
-        let first_id = self.worker + 1;
-        first_id + earlier_ids * self.workers
+        // The workers' ids interleave: the first worker of three has 1, 4, 7 and so on. So do the partitions'.
+        let in_partition = self.worker + earlier_ids * self.workers;
+        in_partition * u64::from(self.partition.count) + u64::from(self.partition.index) + 1
     }
 
     /// Returns a pseudorandom number, seeded by the entry's time and sequence. Don't use it for secrets.

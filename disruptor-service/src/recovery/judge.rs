@@ -11,6 +11,7 @@
 
 use disruptor_journal::Sequence;
 
+use super::partitions::admit_partitions;
 use super::Survey;
 use super::survey::Candidate;
 use crate::base::declaration::{StageInfo, StageKind};
@@ -43,6 +44,7 @@ pub(crate) fn judge(
         resharded: Vec::new(),
         rebuilds: config.ignores_snapshots,
     };
+    admit_partitions(&mut draft.manifest, config)?;
     draft.replace_stages(stages)?;
     admit_shapes(&mut draft.manifest, config, draft.is_log_empty)?;
     draft.outdate_snapshots();

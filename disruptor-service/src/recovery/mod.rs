@@ -16,6 +16,7 @@
 //! `run/recover.rs` starts a run from the plan, and `run/live/catch_up.rs` ends its recovery.
 
 mod judge;
+mod partitions;
 mod routes;
 mod survey;
 pub(crate) mod watch;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use disruptor_engine::Error;
 use disruptor_journal::Sequence;
 
+use super::partitions::check_keys;
 use super::routes;
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
@@ -93,6 +94,9 @@ pub(crate) fn survey<D: Declaration>(
         infer_manifest(newest, decisions, &effects)
     });
     let pending_effects = log.pending_effects()?;
+    if manifest.partition == config.partition {
+        check_keys::<D>(log, config)?;
+    }
     // A snapshot holds sample inputs, and says which worker of a shard got each. Find the shards in which
     // this build would send one of those inputs to another worker.
     let rerouted = match newest {

@@ -127,7 +127,7 @@ impl<D: Declaration> Sequencer<D> {
             && self.latest_identity.session == session
             && self.latest_identity.event == event;
         if !is_same_as_latest {
-            self.latest_identity = Identity { caller: caller.and_then(Caller::parse), session, event };
+            self.latest_identity = Identity { caller: caller.and_then(Caller::of_entry), session, event };
             self.latest_identity_index = self.ports.add_identity(self.latest_identity.clone());
         }
         Header::IDENTIFIED

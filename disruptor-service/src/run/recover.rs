@@ -99,7 +99,7 @@ pub(super) fn start<D: Declaration>(
 
     // Start the stages from the loaded snapshot's contents.
     let ports = recovery.open_ports(side_run_effects, loaded.sessions, &loaded.states, part_sender)?;
-    ports.channels.restore(loaded.channels, D::TARGETS);
+    ports.channels.restore(loaded.channels, recovery.shared.config.targets::<D>());
     let large_slots = Arc::new(LargeSlots::new(log.memory(), D::TOPOLOGY.ring, needs_drop::<D::Event>()));
     let collector = recovery.collector(loaded.replies, loaded.clients, tail, Arc::clone(&large_slots));
     let mut wiring = recovery.wire(&ports, loaded.states, collector)?;

@@ -39,7 +39,8 @@ pub(crate) struct Shared<D: Declaration> {
     pub(crate) build: Build,
     pub(crate) input_codec: Codec,
     pub(crate) voters: Mutex<Voters>,
-    pub(crate) recipe: Mutex<Recipe<D>>,
+    /// The partitions of a service share it.
+    pub(crate) recipe: Arc<Mutex<Recipe<D>>>,
     pub(crate) gate: Arc<Gate<D::Reply>>,
     pub(crate) signals: Arc<Signals>,
     pub(crate) placement: Mutex<Placement>,
@@ -173,7 +174,7 @@ impl RunHandle {
 }
 
 impl<D: Declaration> Shared<D> {
-    pub(crate) fn new(config: Config, recipe: Recipe<D>) -> Self {
+    pub(crate) fn new(config: Config, recipe: Arc<Mutex<Recipe<D>>>) -> Self {
         let skips = config.skips.clone();
         let accepted_divergences = config.accepted_divergences.clone();
         let build = Build::new::<D>(config.version, &config.contract);
@@ -184,7 +185,7 @@ impl<D: Declaration> Shared<D> {
             voters: Mutex::default(),
             placement: Mutex::new(config.placement.clone()),
             config,
-            recipe: Mutex::new(recipe),
+            recipe,
             gate: Arc::new(Gate::new()),
             signals: Arc::default(),
             route: Mutex::default(),
@@ -246,7 +247,7 @@ impl<D: Declaration> Shared<D> {
         status.handlers = handler_statuses::<D>(ports, &status.handlers);
         let stalls = lock(&run.stalls);
         status.effects = effect_statuses::<D>(ports, &stalls);
-        status.channels = ports.channels.status(D::TARGETS, self.config.max_backlog);
+        status.channels = ports.channels.status(self.config.max_backlog);
         status
     }
 

@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::{Options, WaitStrategy};
@@ -11,6 +11,7 @@ use disruptor_journal::Sequence;
 
 use crate::base::declaration::{Declaration, Keeps};
 use crate::base::error::Error;
+use crate::base::partition::{MAX_PARTITIONS, Partition};
 use crate::base::session::SessionEvent;
 use crate::config::{Config, DEFAULT_GRACE, RenamedShardKey, RenamedStage, SessionHandler};
 use crate::handler::context::Context;
@@ -71,6 +72,20 @@ impl<D: Declaration> Builder<D> {
     /// clients. The default is 100,000. A channel that holds 64 MiB is full, too.
     pub fn max_backlog(mut self, messages: usize) -> Self {
         self.config.max_backlog = messages.max(1);
+        self
+    }
+
+    /// Divides the keys among this many partitions, each with its own log and state. A server or a
+    /// [simulation](crate::Simulation) runs them. The count can't change once the service has been created.
+    ///
+    /// # Panics
+    /// Panics unless the declaration has the setting `partition`, and the count is from 1 to
+    /// [`MAX_PARTITIONS`].
+    #[track_caller]
+    pub fn partitions(mut self, count: u32) -> Self {
+        assert!(D::PARTITION_KEY.is_some(), "declare the key of a call: `partition: Command::account;`");
+        assert!((1..=MAX_PARTITIONS).contains(&count), "a service has 1 to {MAX_PARTITIONS} partitions");
+        self.config.partition = Some(Partition { index: 0, count });
         self
     }
 
@@ -218,6 +233,11 @@ impl<D: Declaration> Builder<D> {
     /// # Errors
     /// Returns [`Error::Stream`] if the directory can't be opened.
     pub fn spawn(mut self, directory: impl AsRef<Path>) -> Result<Service<D>, Error> {
+        if self.config.partition.is_some() {
+            let reason = "only a server runs partitions: pass the builder to `Served::new`, or leave out \
+                          `partitions` to keep all keys in one log";
+            return Err(Error::Rejected { reason: reason.to_owned() });
+        }
         let directory = directory.as_ref();
         // Stages in other processes connect through this directory, unless `socket_directory` has set one.
         self.config.directory.get_or_insert_with(|| directory.to_owned());
@@ -247,7 +267,7 @@ impl<D: Declaration> Builder<D> {
     /// [`Service::attach`].
     #[must_use]
     pub fn detached(self) -> Service<D> {
-        Service::new(Shared::new(self.config, self.recipe))
+        Service::new(Shared::new(self.config, Arc::new(Mutex::new(self.recipe))))
     }
 }
 

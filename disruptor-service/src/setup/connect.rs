@@ -7,6 +7,7 @@ use crate::base::declaration::{Declaration, InputType};
 use crate::base::error::Error;
 use crate::base::identity::Caller;
 use crate::base::sync::lock;
+use crate::channels::TargetPartitions;
 use crate::channels::route::{Endpoint, Member, Relay, Route, resolve};
 use crate::run::couriers::receive;
 use crate::run::shared::Shared;
@@ -25,7 +26,9 @@ impl<D: Declaration> Endpoint for Shared<D> {
         receive(self, request)
     }
 
-    fn set_route(&self, route: Route) {
+    fn set_route(&self, route: Route, targets: TargetPartitions) {
+        // Only a server runs partitions, and it connects its services before they start.
+        self.config.target_partitions.get_or_init(|| targets);
         *lock(&self.route) = Some(route);
     }
 }
@@ -51,8 +54,12 @@ impl Channels {
         // The reference is weak because `connect` gives every service the list of members, which would
         // otherwise form a reference cycle.
         let endpoint = Arc::<Shared<D>>::downgrade(service.shared());
+        let partition = service.partition();
+        let service = name.into();
         self.members.push(Member {
-            name: name.into(),
+            name: partition.map_or_else(|| service.clone(), |it| it.name(&service)),
+            service,
+            partition,
             input: InputType::of::<D>(),
             targets: D::TARGETS,
             endpoint,
@@ -72,25 +79,24 @@ impl Channels {
     /// Returns [`Error::Rejected`] if a name is invalid or used twice, or if a target is missing or has
     /// a different input type than its sender declares.
     pub fn connect(self) -> Result<(), Error> {
-        self.check().map_err(|reason| Error::Rejected { reason })?;
+        let targets = self.check().map_err(|reason| Error::Rejected { reason })?;
         let members: Arc<[Member]> = self.members.into();
-        for member in members.iter() {
+        for (member, targets) in members.iter().zip(targets) {
             // Skip a service that was dropped after it was added.
             if let Some(endpoint) = member.endpoint.upgrade() {
-                let sender = Caller::service(&member.name);
-                endpoint.set_route(Route {
-                    sender,
-                    members: Arc::clone(&members),
-                    relay: self.relay.clone(),
-                });
+                let sender = Caller::sender(&member.service, member.partition);
+                let route = Route { sender, members: Arc::clone(&members), relay: self.relay.clone() };
+                endpoint.set_route(route, targets);
             }
         }
         Ok(())
     }
 
-    /// Fails unless each name is valid and unique, and each target is a member with the expected input. A
-    /// member's targets are the services to which its declaration sends messages.
-    fn check(&self) -> Result<(), String> {
+    /// Fails unless each name is valid and unique, and each target is a member with the expected input.
+    /// Returns the partitions of each member's targets.
+    fn check(&self) -> Result<Vec<TargetPartitions>, String> {
+        let services: Vec<_> = self.members.iter().map(|member| member.service.as_str()).collect();
+        let mut all = Vec::new();
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
         for (index, Member { name, targets, .. }) in self.members.iter().enumerate() {
             let is_taken = names[..index].contains(&name.as_str());
@@ -101,12 +107,15 @@ impl Channels {
                     "`{name}` can't name a service: give each its own 1 to {MAX_NAME_BYTES} bytes"
                 ));
             }
+            let mut partitions = TargetPartitions::new();
             for target in *targets {
                 let input_of = |receiver: usize| self.members[receiver].input;
-                resolve(name, target, &names, input_of)?;
+                let receiver = &self.members[resolve(name, target, &services, input_of)?];
+                partitions.extend(receiver.partition.map(|it| (target.name.to_owned(), it.count)));
             }
+            all.push(partitions);
         }
-        Ok(())
+        Ok(all)
     }
 }
 

@@ -3,6 +3,7 @@
 // | module | contents |
 // |---|---|
 // | `case`, `random`, `shrink` | the steps of a history, how they are chosen, and how they are cut down |
+// | `members` | the simulated services, their partitions, and the channels between those |
 // | `network` | runs a case on several services, and carries their messages |
 // | `world` | runs the steps of one service |
 // | `replica`, `view`, `clients` | its replicas, what an invariant sees of them, and its clients |
@@ -12,6 +13,7 @@
 mod case;
 mod clients;
 mod clock;
+mod members;
 mod network;
 mod process;
 mod random;
@@ -24,15 +26,18 @@ mod world;
 use std::cell::Cell;
 use std::fmt;
 use std::ops::Range;
+use std::rc::Rc;
 
 use case::Step;
-use network::{Member, Network, SettledCondition};
+use members::{Instance, Member, instances};
+use network::{Network, SettledCondition};
 use process::SecondProcess;
-use replica::{Checks, Found, OldBuild};
-use world::{Simulated, World};
+use replica::{Checks, OldBuild, Place};
+use world::World;
 
 use crate::base::declaration::{Declaration, InputType, Keeps, Target};
 use crate::base::identity::Caller;
+use crate::base::partition::hash_stored;
 use crate::handler::state::State;
 use crate::setup::builder::Builder;
 use crate::stored::codec::checking_all_types;
@@ -173,7 +178,7 @@ impl<D: Declaration> Simulation<D> {
     /// simulation's build one after the other, between crashes and failovers. Until both have it, calls that
     /// the old build can't read are refused, as in a cluster. Both builds must give the same results.
     pub fn upgrade_from<Old: Declaration>(mut self, old: impl Fn() -> Builder<Old> + 'static) -> Self {
-        self.checks.old = Some(OldBuild::new(&(self.checks.service)(), old));
+        self.checks.old = Some(Rc::new(OldBuild::new(&(self.checks.service)(), old)));
         self
     }
 
@@ -216,7 +221,7 @@ impl<D: Declaration> Simulation<D> {
     /// Like [`invariant`](Self::invariant), for a condition that needs several states, or the latest call
     /// with its reply and outputs.
     pub fn check(mut self, name: &str, holds: impl Fn(&mut View<'_, D>) -> bool + 'static) -> Self {
-        self.checks.invariants.push((name.to_owned(), Box::new(holds)));
+        self.checks.invariants.push((name.to_owned(), Rc::new(holds)));
         self
     }
 
@@ -233,7 +238,7 @@ impl<D: Declaration> Simulation<D> {
         let query_all_workers = move |view: &mut View<'_, D>| {
             view.workers().iter().map(|state| format!("{:?}", query(state))).collect::<Vec<_>>().join(", ")
         };
-        self.checks.queries.push((name.to_owned(), Box::new(query_all_workers)));
+        self.checks.queries.push((name.to_owned(), Rc::new(query_all_workers)));
         self
     }
 
@@ -318,15 +323,20 @@ impl<D: Declaration> Simulation<D> {
     fn generate_case(&mut self, seed: u64) -> Result<Case, Counterexample> {
         let mut random = Random::new(seed);
         let steps = self.steps;
-        let own = self.generate_own_steps(&mut random, seed, steps)?;
-        if self.others.is_empty() {
-            return Ok(own);
+        let mut cases = Vec::new();
+        let mut generate = |member: &mut dyn Member| {
+            let count = member.partitions().unwrap_or(1) as usize;
+            (0..count).try_for_each(|_| {
+                cases.push(member.generate_own_steps(&mut random, seed, steps.div_ceil(count))?);
+                Ok(())
+            })
+        };
+        generate(self)?;
+        self.others.iter_mut().try_for_each(|other| generate(&mut **other))?;
+        if self.others.is_empty() && self.partitions().is_none() {
+            return Ok(cases.remove(0));
         }
-        let mut cases = vec![own];
-        for other in &mut self.others {
-            cases.push(other.generate_own_steps(&mut random, seed, steps)?);
-        }
-        Ok(network::interleave(&mut random, &self.members(), cases))
+        Ok(network::interleave(&mut random, &instances(&self.members())?, cases))
     }
 
     fn members(&self) -> Vec<&dyn Member> {
@@ -338,7 +348,8 @@ impl<D: Declaration> Simulation<D> {
     /// Runs a case once on all services.
     fn run_case(&self, case: &Case, report: &mut Report) -> Result<(), Counterexample> {
         // Check that encoded values decode to the same value, even for types that opt out of that check.
-        checking_all_types(|| Network::run(&self.members(), &self.settled_conditions, case, report))
+        let instances = instances(&self.members())?;
+        checking_all_types(|| Network::run(&instances, &self.settled_conditions, case, report))
     }
 
     /// Runs a case. If it fails, cuts it down to a shorter case that still fails, and returns that one.
@@ -416,8 +427,17 @@ impl<D: Declaration> Member for Simulation<D> {
         Ok(Case([initial_upgrades(seed, config.version), random_steps].concat()))
     }
 
-    fn start(&self) -> Result<Box<dyn Simulated + '_>, Found> {
-        Ok(Box::new(World::new(&self.checks, self.second_process.get())?))
+    fn partitions(&self) -> Option<u32> {
+        self.checks.place.partition.map(|partition| partition.count)
+    }
+
+    fn instance(&self, place: Place) -> Instance {
+        // The second process simulates the first partition.
+        let second_process = self.second_process.get().filter(|_| place.partition.is_none_or(|it| it.index == 0));
+        let checks = self.checks.at(place.clone());
+        Instance::new(&self.name, place.partition, hash_stored::<D>, move || {
+            Ok(Box::new(World::new(checks.at(place.clone()), second_process)?))
+        })
     }
 }
 

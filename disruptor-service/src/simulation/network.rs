@@ -11,13 +11,13 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use super::case::{Fate, Step};
+use super::members::Instance;
 use super::replica::Found;
 use super::world::Simulated;
 use super::{Case, Counterexample, Fault, Random, Report};
-use crate::base::declaration::{InputType, Target};
 use crate::base::identity::Caller;
 use crate::base::sync::{catch_panic, lock};
-use crate::channels::{Batch, Message, resolve};
+use crate::channels::{Batch, Message};
 use crate::handler::state::State;
 use crate::stages::machine::ReadState;
 use crate::stored::position::Position;
@@ -30,20 +30,6 @@ const MAX_FINAL_ROUNDS: usize = 100;
 const MAX_LATE_BATCHES: u64 = 8;
 
 pub(super) type Run<'a> = dyn Fn(&Case, &mut Report) -> Result<(), Counterexample> + 'a;
-
-/// A [`Simulation`](super::Simulation) with its types erased.
-pub(super) trait Member {
-    fn name(&self) -> &str;
-    fn input(&self) -> InputType;
-    fn targets(&self) -> &'static [Target];
-    fn generate_own_steps(
-        &mut self,
-        random: &mut Random,
-        seed: u64,
-        steps: usize,
-    ) -> Result<Case, Counterexample>;
-    fn start(&self) -> Result<Box<dyn Simulated + '_>, Found>;
-}
 
 /// A condition on all services, which must hold whenever no message is waiting.
 pub(super) struct SettledCondition {
@@ -93,17 +79,16 @@ impl fmt::Debug for Services<'_> {
 }
 
 /// Mixes the cases of several services, and adds the steps of their channels.
-pub(super) fn interleave(random: &mut Random, members: &[&dyn Member], cases: Vec<Case>) -> Case {
+pub(super) fn interleave(random: &mut Random, instances: &[Instance], cases: Vec<Case>) -> Case {
     let mut cases: Vec<VecDeque<Step>> = cases.into_iter().map(|Case(steps)| steps.into()).collect();
     let mut steps = Vec::new();
     while cases.iter().any(|case| !case.is_empty()) {
         // A random service takes up to five of its own steps.
-        let index = random.number(0..members.len() as u64) as usize;
+        let index = random.number(0..instances.len() as u64) as usize;
         let count = cases[index].len().min(random.number(1..6) as usize);
-        steps.push(Step::Service(members[index].name().to_owned()));
+        steps.push(Step::Service(instances[index].name.clone()));
         steps.extend(cases[index].drain(..count));
-        for target in members[index].targets() {
-            let target = target.name().to_owned();
+        for (target, _) in instances[index].channels.clone() {
             // Half of the time, the channel delivers a batch. Otherwise it has a fault, or does nothing.
             match random.number(0..10) {
                 0..5 => steps.push(Step::Send(target, Fate::Delivered)),
@@ -117,12 +102,12 @@ pub(super) fn interleave(random: &mut Random, members: &[&dyn Member], cases: Ve
     Case(steps)
 }
 
-struct Channel {
+struct Channel<'a> {
     /// The indices of the services.
     sender: usize,
     receiver: usize,
     caller: Caller,
-    target: &'static str,
+    target: &'a str,
     last_answer: Position,
 }
 
@@ -135,10 +120,10 @@ struct Sent {
 }
 
 pub(super) struct Network<'a> {
-    names: Vec<&'a str>,
+    instances: &'a [Instance],
     services: Services<'a>,
     conditions: &'a [SettledCondition],
-    channels: Vec<Channel>,
+    channels: Vec<Channel<'a>>,
     sent_batches: Vec<Sent>,
     /// The service that the steps concern.
     current_service: usize,
@@ -147,13 +132,13 @@ pub(super) struct Network<'a> {
 impl<'a> Network<'a> {
     /// Runs a case. A counterexample ends with the step that showed the fault.
     pub(super) fn run(
-        members: &[&'a dyn Member],
+        instances: &'a [Instance],
         conditions: &'a [SettledCondition],
         case: &Case,
         report: &mut Report,
     ) -> Result<(), Counterexample> {
         let mut begun_steps = 0;
-        let result = Self::new(members, conditions).and_then(|mut network| {
+        let result = Self::new(instances, conditions).and_then(|mut network| {
             for step in &case.0 {
                 begun_steps += 1;
                 network.step(step, report)?;
@@ -169,63 +154,29 @@ impl<'a> Network<'a> {
         })
     }
 
-    fn new(members: &[&'a dyn Member], conditions: &'a [SettledCondition]) -> Result<Self, Found> {
-        let names: Vec<_> = members.iter().map(|member| member.name()).collect();
-        // A service that is simulated alone has no channels, so its messages stay in its outboxes.
-        let channels = if members.len() > 1 { Self::channels_between(members, &names)? } else { Vec::new() };
-        let services = Services(members.iter().map(|member| member.start()).collect::<Result<_, _>>()?);
-        Ok(Self { names, services, conditions, channels, sent_batches: Vec::new(), current_service: 0 })
-    }
-
-    /// Creates a channel from each service to each of its targets. Fails if two services have the same name,
-    /// or if a target can't be resolved.
-    fn channels_between(members: &[&'a dyn Member], names: &[&'a str]) -> Result<Vec<Channel>, Found> {
-        let mut channels = Vec::<Channel>::new();
-        for (sender, member) in members.iter().enumerate() {
-            let name = names[sender];
-            if names[..sender].contains(&name) {
-                let text = format!("Two services are `{name}`: call `named` on one.");
-                return Err(Found(Fault::Failure, text));
-            }
-            for target in member.targets() {
-                let receiver = Self::find_receiver(name, target, members, names)?;
-                let caller = Caller::service(name);
-                let target = target.name();
-                let has_channel = channels.iter().any(|it| it.sender == sender && it.target == target);
-                if !has_channel {
-                    let last_answer = Position::default();
-                    channels.push(Channel { sender, receiver, caller, target, last_answer });
-                }
+    fn new(instances: &'a [Instance], conditions: &'a [SettledCondition]) -> Result<Self, Found> {
+        let mut channels = Vec::new();
+        for (sender, instance) in instances.iter().enumerate() {
+            for (target, receiver) in &instance.channels {
+                let caller = instance.sender.clone();
+                channels.push(Channel { sender, receiver: *receiver, caller, target, last_answer: Position::default() });
             }
         }
-        Ok(channels)
-    }
-
-    /// Returns the index of the service that `sender` means by `target`. Fails if there is none, or if its
-    /// input isn't the type that is sent to it.
-    fn find_receiver(
-        sender: &str,
-        target: &Target,
-        members: &[&'a dyn Member],
-        names: &[&str],
-    ) -> Result<usize, Found> {
-        // `reason` reads like "`a` sends to `b`, which isn't among …: add that service". In a simulation, the
-        // user can also rename a service with `Simulation::named`, so add that advice.
-        resolve(sender, target, names, |index| members[index].input())
-            .map_err(|reason| Found(Fault::Failure, format!("The service {reason}, or call `named`.")))
+        let services = Services(instances.iter().map(|it| (it.start)()).collect::<Result<_, _>>()?);
+        Ok(Self { instances, services, conditions, channels, sent_batches: Vec::new(), current_service: 0 })
     }
 
     /// Runs one step. Most steps concern only the current service, which `Step::Service` selects.
     fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
         match step {
             Step::Service(name) => {
-                let index = self.names.iter().position(|known| known == name);
+                let index = self.instances.iter().position(|known| known.name == *name);
                 self.current_service =
                     index.ok_or_else(|| Found(Fault::Failure, format!("No service is `{name}`.")))?;
             }
             Step::Send(target, fate) => {
                 let sender = self.current_service;
-                let leads_to_target = |it: &Channel| it.sender == sender && it.target == target;
+                let leads_to_target = |it: &Channel<'_>| it.sender == sender && it.target == target;
                 if let Some(channel) = self.channels.iter().position(leads_to_target) {
                     self.send(channel, *fate, report)?;
                 }
@@ -237,17 +188,21 @@ impl<'a> Network<'a> {
             }
             // These steps let time pass, or check a replay of the log, so they apply to every service.
             Step::Wait(_) | Step::Clock | Step::Pause | Step::Process => {
-                for index in 0..self.names.len() {
+                for index in 0..self.instances.len() {
                     self.on_service(index, |service| service.step(step, report))?;
                 }
             }
             Step::Outage(millis) => {
                 // Only the current service has no leader for this time. For the others, the same time passes
                 // normally.
-                for index in 0..self.names.len() {
+                for index in 0..self.instances.len() {
                     let step = if index == self.current_service { step } else { &Step::Wait(*millis) };
                     self.on_service(index, |service| service.step(step, report))?;
                 }
+            }
+            Step::Call(input) => {
+                let index = self.instances[self.current_service].receiver_of(input, self.current_service)?;
+                self.on_service(index, |service| service.step(step, report))?;
             }
             _ => self.on_service(self.current_service, |service| service.step(step, report))?,
         }
@@ -261,9 +216,9 @@ impl<'a> Network<'a> {
         index: usize,
         act: impl FnOnce(&mut dyn Simulated) -> Result<T, Found>,
     ) -> Result<T, Found> {
-        act(&mut *self.services.0[index]).map_err(|Found(fault, text)| match self.names.len() {
+        act(&mut *self.services.0[index]).map_err(|Found(fault, text)| match self.instances.len() {
             1 => Found(fault, text),
-            _ => Found(fault, format!("In the service `{}`: {text}", self.names[index])),
+            _ => Found(fault, format!("In the service `{}`: {text}", self.instances[index].name)),
         })
     }
 
@@ -341,7 +296,7 @@ impl<'a> Network<'a> {
     /// Ends a case. This runs each service's final checks, and delivers messages without faults until none is
     /// waiting. It then checks the deliveries, and the user's conditions.
     fn finish(&mut self, report: &mut Report) -> Result<(), Found> {
-        for index in 0..self.names.len() {
+        for index in 0..self.instances.len() {
             self.on_service(index, |service| service.finish(report))?;
         }
         for _ in 0..MAX_FINAL_ROUNDS {

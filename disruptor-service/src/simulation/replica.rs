@@ -5,6 +5,7 @@
 //! thread.
 
 use std::ops::Range;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use disruptor_journal::Sequence;
@@ -17,7 +18,9 @@ use crate::base::failure::Failure;
 use crate::base::identity::Caller;
 use crate::base::stamp::Stamp;
 use crate::base::sync::catch_panic;
+use crate::base::partition::Partition;
 use crate::calls::gate::Readers;
+use crate::channels::TargetPartitions;
 use crate::recovery::{judge, survey};
 use crate::setup::builder::Builder;
 use crate::snapshot::{NOTES, WorkerState};
@@ -33,22 +36,31 @@ use crate::stored::source::Source;
 /// The maximum number of characters of a value in a description.
 const MAX_SHOWN_CHARS: usize = 400;
 
-type Named<F> = (String, Box<F>);
+type Named<F> = (String, Rc<F>);
 type Invariant<D> = dyn Fn(&mut View<'_, D>) -> bool;
 type Query<D> = dyn Fn(&mut View<'_, D>) -> String;
 
 /// What the user has given to the simulation.
 pub(super) struct Checks<D: Declaration> {
-    pub(super) service: Box<dyn Fn() -> Builder<D>>,
+    pub(super) service: Rc<dyn Fn() -> Builder<D>>,
+    /// Replaces the builder's, which is always the first.
+    pub(super) place: Place,
     pub(super) invariants: Vec<Named<Invariant<D>>>,
     /// Each describes the state as a text, which must be equal on all replicas.
     pub(super) queries: Vec<Named<Query<D>>>,
-    pub(super) old: Option<OldBuild>,
+    pub(super) old: Option<Rc<OldBuild>>,
+}
+
+/// Which partition is simulated, and those to which it sends.
+#[derive(Clone, Default)]
+pub(super) struct Place {
+    pub(super) partition: Option<Partition>,
+    pub(super) targets: TargetPartitions,
 }
 
 pub(super) type AnyReplica = Box<Replica<dyn AnyMachine>>;
 
-type Start = dyn Fn(&Disk, Option<&[u8]>) -> Result<AnyReplica, Found>;
+type Start = dyn Fn(&Place, &Disk, Option<&[u8]>) -> Result<AnyReplica, Found>;
 
 /// The build from which a simulation upgrades.
 pub(super) struct OldBuild {
@@ -70,11 +82,12 @@ impl OldBuild {
             codec,
             [(&"old".to_owned(), &other.input)].into_iter(),
             Default::default(),
+            None,
         );
         let checks = Checks::new(old);
-        let start = move |disk: &Disk, snapshot: Option<&[u8]>| {
+        let start = move |place: &Place, disk: &Disk, snapshot: Option<&[u8]>| {
             // Only the first leader records its types. The others have them among the recorded ones.
-            let replica = checks.start_with(disk, snapshot, 0, disk.manifest.is_none())?;
+            let replica = checks.at(place.clone()).start_with(disk, snapshot, 0, disk.manifest.is_none())?;
             Ok(Box::new(Replica { is_old: true, ..replica }) as AnyReplica)
         };
         Self { start: Box::new(start), version: other.version, readers }
@@ -194,7 +207,13 @@ type Started<D> = Result<Replica<Machine<D>>, Found>;
 
 impl<D: Declaration> Checks<D> {
     pub(super) fn new(service: impl Fn() -> Builder<D> + 'static) -> Self {
-        Self { service: Box::new(service), invariants: Vec::new(), queries: Vec::new(), old: None }
+        let place = Place { partition: service().config.partition, ..Place::default() };
+        Self { service: Rc::new(service), place, invariants: Vec::new(), queries: Vec::new(), old: None }
+    }
+
+    pub(super) fn at(&self, place: Place) -> Self {
+        let Self { service, invariants, queries, old, .. } = self;
+        Self { service: service.clone(), place, invariants: invariants.clone(), queries: queries.clone(), old: old.clone() }
     }
 
     /// Starts a replica as a real start would, with the builder's settings and limits.
@@ -216,6 +235,8 @@ impl<D: Declaration> Checks<D> {
         checks_types: bool,
     ) -> Started<D> {
         let mut service = (self.service)();
+        service.config.partition = self.place.partition;
+        service.config.target_partitions = self.place.targets.clone().into();
         // An entry's time seeds its random numbers. This undoes the shift for them, so they stay the same.
         service.config.random_shift_nanos = shift;
         // Load the snapshot even if the user's builder calls `ignore_snapshots`. That setting is meant for

@@ -8,6 +8,7 @@
 //! Any other timer is *plain*, and is fired by the next entry, or by a *tick*, an entry that only advances
 //! the time. A *follow-up* is a call that an effect makes to its own service.
 
+use std::rc::Rc;
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,8 +57,8 @@ const MAX_FOLLOW_UPS: Sequence = 10_000;
 /// A little more than a second, so that the clock's seconds have changed afterwards.
 const PAUSE: Duration = Duration::from_millis(1_010);
 
-pub(super) struct World<'a, D: Declaration> {
-    checks: &'a Checks<D>,
+pub(super) struct World<D: Declaration> {
+    checks: Checks<D>,
     second_process: Option<SecondProcess>,
     disk: Disk,
     /// Applies every entry first, and never stops.
@@ -85,13 +86,13 @@ pub(super) struct World<'a, D: Declaration> {
     grace_nanos: Option<u64>,
 }
 
-impl<'a, D: Declaration> World<'a, D> {
-    pub(super) fn new(checks: &'a Checks<D>, second_process: Option<SecondProcess>) -> Result<Self, Found> {
+impl<D: Declaration> World<D> {
+    pub(super) fn new(checks: Checks<D>, second_process: Option<SecondProcess>) -> Result<Self, Found> {
         let mut disk = Disk::default();
         let service = (checks.service)();
         // The leader starts first, on an empty disk. Its manifest is then stored for the other replicas.
         let is_old = checks.old.is_some();
-        let leader = start(checks, is_old, &disk, None)?;
+        let leader = start(&checks, is_old, &disk, None)?;
         // Let the leader run its effects, and decide when sessions close.
         leader.machine.lead();
         lock(leader.machine.sessions()).lead(START_NANOS, service.config.grace_nanos());
@@ -103,12 +104,11 @@ impl<'a, D: Declaration> World<'a, D> {
             admitted.map_err(|reason| Found(Fault::Upgrade, reason))?;
         }
         Ok(Self {
-            checks,
             second_process,
             reference: checks.start(&disk, None)?.machine,
             twin: checks.start(&disk, None)?,
             leader,
-            standby: start(checks, is_old, &disk, None)?,
+            standby: start(&checks, is_old, &disk, None)?,
             has_old_manifest: is_old,
             disk,
             last_snapshot: None,
@@ -121,6 +121,7 @@ impl<'a, D: Declaration> World<'a, D> {
             clients: Clients::default(),
             current_client: None,
             grace_nanos: service.config.grace.map(|_| service.config.grace_nanos()),
+            checks,
         })
     }
 
@@ -160,11 +161,11 @@ impl<'a, D: Declaration> World<'a, D> {
             Step::Upgrade | Step::Service(_) | Step::Send(..) | Step::Arrive(_) => {}
             Step::Pause => self.replay_after_pause()?,
             // Check that no result in the log changes as real time passes.
-            Step::Clock => clock::check(self.checks, &self.disk)?,
+            Step::Clock => clock::check(&self.checks, &self.disk)?,
             Step::Process => {
                 // Check that a second process gets the log's results.
                 if let Some(process) = self.second_process {
-                    let could_check = process.check(self.checks, &self.disk)?;
+                    let could_check = process.check(&self.checks, &self.disk)?;
                     report.processes += u64::from(could_check);
                 }
             }
@@ -174,8 +175,8 @@ impl<'a, D: Declaration> World<'a, D> {
     }
 
     /// Returns the old build, while a replica runs it.
-    fn old_build(&self) -> Option<&'a OldBuild> {
-        self.checks.old.as_ref().filter(|_| self.leader.is_old || self.standby.is_old)
+    fn old_build(&self) -> Option<Rc<OldBuild>> {
+        self.checks.old.clone().filter(|_| self.leader.is_old || self.standby.is_old)
     }
 
     /// Restarts one replica of the old build with the new one. A leader first hands over.
@@ -192,7 +193,7 @@ impl<'a, D: Declaration> World<'a, D> {
 
     /// Logs a call of the current client, after the scheduled calls that are due.
     fn call(&mut self, input: &[u8], report: &mut Report) -> Result<(), Found> {
-        let readers = self.old_build().and_then(|old| old.readers.as_ref());
+        let readers = self.old_build().and_then(|old| old.readers.clone());
         let Ok(input) = readers.map_or(Ok(input.into()), |readers| readers.admit(input)) else {
             report.refused += 1;
             return Ok(());
@@ -411,7 +412,7 @@ impl<'a, D: Declaration> World<'a, D> {
     /// Starts a replica from the last snapshot, and checks the invariants on its state. The replica hasn't
     /// applied the entries after the snapshot yet.
     fn start_from_snapshot(&self, is_old: bool) -> Result<AnyReplica, Found> {
-        let mut replica = start(self.checks, is_old, &self.disk, self.last_snapshot.as_deref())?;
+        let mut replica = start(&self.checks, is_old, &self.disk, self.last_snapshot.as_deref())?;
         if let Some(machine) = (&mut replica.machine as &mut dyn Any).downcast_mut().filter(|_| !is_old) {
             let view = View { machine, call: None, results: &Results::default() };
             self.checks.check_invariants(view, "after a restart from the snapshot at")?;
@@ -509,7 +510,7 @@ fn start<D: Declaration>(
     snapshot: Option<&[u8]>,
 ) -> Result<AnyReplica, Found> {
     match &checks.old {
-        Some(old) if is_old => (old.start)(disk, snapshot),
+        Some(old) if is_old => (old.start)(&checks.place, disk, snapshot),
         _ => Ok(Box::new(checks.start(disk, snapshot)?)),
     }
 }
@@ -572,7 +573,7 @@ pub(super) trait Simulated {
     fn read_states(&self, read: &ReadState);
 }
 
-impl<D: Declaration> Simulated for World<'_, D> {
+impl<D: Declaration> Simulated for World<D> {
     fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
         World::step(self, step, report)
     }
@@ -617,7 +618,10 @@ impl<D: Declaration> Simulated for World<'_, D> {
 
     fn sent(&self, target: &str) -> Vec<&[u8]> {
         let outputs = self.disk.log.iter().flat_map(|logged| logged.results.outputs());
-        let messages = outputs.filter(|(output, _)| output.recipient == Recipient::Service(target));
+        let targets = self.channels().targets();
+        let messages = outputs.filter(|(output, _)| {
+            matches!(output.recipient, Recipient::Service(to) if targets.channel_of(to, output.payload) == target)
+        });
         messages.map(|(output, _)| output.payload).collect()
     }
 

@@ -223,7 +223,7 @@ impl<D: Declaration> Machine<D> {
         // The workers send their states through this channel when `freeze` asks for them.
         let (sender, parts) = channel();
         let ports = Arc::new(Ports::new::<D>(effects, loaded.sessions, Arc::default(), sender));
-        ports.channels.restore(loaded.channels, D::TARGETS);
+        ports.channels.restore(loaded.channels, config.targets::<D>());
 
         let skipped = basis.decisions.skipped_inputs();
         let manifest = basis.manifest.clone();

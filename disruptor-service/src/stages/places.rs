@@ -40,7 +40,12 @@ impl Places {
             self.check_selected(name, stages, config)?;
         }
         // A stage runs elsewhere if any stage on its thread can't run here.
-        Ok((0..stages.len()).filter(|stage| self.find_obstacle(*stage, stages, config).is_some()).collect())
+        let elsewhere: Vec<_> =
+            (0..stages.len()).filter(|stage| self.find_obstacle(*stage, stages, config).is_some()).collect();
+        if config.partition.is_some() && !elsewhere.is_empty() {
+            return Err("a service with partitions must run all its stages in one process".to_owned());
+        }
+        Ok(elsewhere)
     }
 
     /// Checks that the stage `name`, which the configuration selects, exists and can run in this process.

@@ -18,6 +18,7 @@ use super::places::Places;
 use super::{Effect, Plain, Stateful};
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
+use crate::base::partition::Partition;
 use crate::base::slot::Slot;
 use crate::base::sync::lock;
 use crate::config::{Config, Reshard};
@@ -114,6 +115,12 @@ impl<D: Declaration> Wiring<D> {
         self.role.is_some()
     }
 
+    /// Returns the partition that the stages belong to.
+    #[must_use]
+    pub fn partition(&self) -> Option<Partition> {
+        self.config.partition
+    }
+
     /// Creates the wrapper of a plain stage. `stage` is an index into [`Declaration::STAGES`].
     pub fn plain(&mut self, stage: usize) -> Plain {
         let name = D::STAGES[stage].name;
@@ -202,6 +209,9 @@ impl<D: Declaration> Wiring<D> {
             session_handlers: self.config.session_handlers_of(stage),
         };
         stateful.context.random_shift_nanos = self.config.random_shift_nanos;
+        if let Some(partition) = self.config.partition {
+            stateful.context.set_partition(partition);
+        }
         stateful
     }
 

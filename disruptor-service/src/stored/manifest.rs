@@ -5,6 +5,8 @@
 //! A *run* of a service begins with a recovery, from a snapshot or from the start of the log. A change, such
 //! as a new stage, is planned with the sequence `UNRECORDED`, and gets its real sequence from `effective_by`.
 
+use std::collections::BTreeMap;
+
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 use serde::{Deserialize, Serialize};
@@ -13,6 +15,7 @@ use super::contract::History;
 use super::source::Source;
 use crate::base::declaration::{StageInfo, StageKind};
 use crate::base::failure::{Failure, FailureKind};
+use crate::base::partition::Partition;
 
 pub(crate) const NOTE: &str = "manifest";
 const FORMAT: u32 = 1;
@@ -53,6 +56,11 @@ pub(crate) struct Manifest {
     pub(crate) build_from: Sequence,
     #[serde(default, skip_serializing_if = "History::is_empty")]
     pub(crate) shapes: History,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) partition: Option<Partition>,
+    /// How many partitions each target has, if it has any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) target_partitions: BTreeMap<String, u32>,
 }
 
 fn is_zero(sequence: &Sequence) -> bool {
@@ -122,6 +130,8 @@ impl Manifest {
             build: 0,
             build_from: 0,
             shapes: History::default(),
+            partition: None,
+            target_partitions: BTreeMap::new(),
         }
     }
 
@@ -146,7 +156,7 @@ impl Manifest {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a manifest has no map and no float")
+        serde_json::to_vec(self).expect("a manifest has only texts as keys, and no float")
     }
 
     /// Stores the manifest in a note of the log. None of its sequences may still be `UNRECORDED`.
@@ -246,6 +256,8 @@ impl Manifest {
             && self.rebuilt_in == other.rebuilt_in
             && self.messages_from == other.messages_from
             && self.shapes == other.shapes
+            && self.partition == other.partition
+            && self.target_partitions == other.target_partitions
             && self.stages.len() == other.stages.len()
             && self.stages.iter().zip(&other.stages).all(runs_the_same)
     }

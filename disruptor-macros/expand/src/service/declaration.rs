@@ -6,7 +6,7 @@ use proc_macro2::{Ident, TokenStream};
 use quote::{quote, quote_spanned};
 
 use super::event::{self, EventCode};
-use crate::{call_site_at, progress_words, stages, types};
+use crate::{call_site_at, local, progress_words, stages, types};
 
 /// Generates the implementations for `marker`, the type that stands for the declaration.
 pub(super) fn items(
@@ -65,6 +65,11 @@ pub(super) fn items(
     );
     let targets = (!targets.is_empty())
         .then(|| quote!(const TARGETS: &'static [__service::Target] = &[#(#targets),*];));
+    let partition = service.partition.as_ref().map(|Expr { tokens: key, span }| {
+        let input = local("input");
+        let hash = quote_spanned!(call_site_at(*span)=> __service::key_hash(#input, #key));
+        quote!(const PARTITION_KEY: ::core::option::Option<fn(&Self::Input) -> u32> = __service::Some(|#input| #hash);)
+    });
     let (constants, rows) = (stages::constants(body, declared), stages::topology(body, declared));
     let (size, EventCode { items, methods }) = (types::size(body), event::code(body, service)?);
     Some(quote_mixed! {
@@ -95,6 +100,7 @@ pub(super) fn items(
             const STAGES: &'static [__service::StageInfo] = &[#(#infos),*];
             const TOPOLOGY: &'static __disruptor::Topology = <#marker>::TOPOLOGY;
             #targets
+            #partition
             #methods
         }
         #(#states)*

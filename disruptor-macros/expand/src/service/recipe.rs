@@ -77,7 +77,10 @@ pub(super) fn items(
             }
         }
         let __places = __service::Places::new(::std::vec![#(#places),*], __is_shareable);
-        let __steps = move |#wiring| __service::wired((#(#steps,)*));
+        let __steps = move |#wiring| {
+            let __partition = __wiring.partition();
+            __service::wired((#(#steps,)*))
+        };
         let __inline_steps = __disruptor::Clone::clone(&__steps);
         let __launch = move |#wiring| {
             let (#(#variables,)*) = __steps(__wiring)?;

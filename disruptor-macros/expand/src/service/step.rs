@@ -242,7 +242,7 @@ impl Step<'_> {
                 Parameter::FollowUp(span) => {
                     quote_spanned!(Span::mixed_site().located_at(span)=> __follow_up)
                 }
-                Parameter::EffectKey => quote_mixed!(&*__header.effect_key()),
+                Parameter::EffectKey => quote_mixed!(&*__header.effect_key(__partition)),
                 Parameter::Channel(channel) => {
                     let sender = sender(channel);
                     quote_spanned!(sender.span()=> &mut #sender)

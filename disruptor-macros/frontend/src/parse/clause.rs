@@ -135,6 +135,7 @@ pub(crate) fn setting(
         Key::HugePages => &mut settings.huge_pages,
         Key::StackSize => &mut settings.stack_size,
         Key::Latency => &mut settings.latency,
+        Key::Partition => &mut service.partition,
         Key::Clear => {
             if settings.clear.is_some() {
                 twice(name, report);

@@ -109,7 +109,8 @@ fn option(
         | Key::HugePages
         | Key::StackSize
         | Key::Latency
-        | Key::Clear => return,
+        | Key::Clear
+        | Key::Partition => return,
     };
     once(place, Some(value), name, unused_exprs, report);
 }

@@ -79,7 +79,7 @@ impl Leaders {
                 (it.was_offered_within(ROUND_INTERVAL), self.replicas.status(name).unwrap_or_default())
             });
             if status.role == Role::Leader && !is_offered || start.elapsed() >= limit {
-                let service = self.pipelines.kinds().services.get(name).cloned();
+                let service = self.pipelines.services().get(name).cloned();
                 status.problem = status.problem.or_else(|| service?.readiness(false).reason());
                 return Some(status.promoted(limit));
             }

@@ -201,6 +201,7 @@ impl ListClient {
         let name = &definition.name;
         loop {
             let list = self.obey(name)?;
+            self.check_partitions(name, &list)?;
             if let Some(listed) = list.get(name) {
                 return Ok(listed.clone());
             }
@@ -210,6 +211,19 @@ impl ListClient {
                 checked?;
                 self.raft.put_listing(name, new, &list)?;
             }
+        }
+    }
+
+    /// The first partition's listing decides how many there are, so no other is listed before it.
+    fn check_partitions(&self, name: &str, list: &List) -> Result {
+        let Some(host) = self.pipelines.services().get(name) else { return Ok(()) };
+        let listed = |name: &str| definition_of(&list.get(name)?.definition).ok();
+        host.check_partitions(listed).map_err(|problem| Refusal::Wrong(vec![problem]))?;
+        match self.pipelines.services().partitions(&host.service) {
+            Some([first, ..]) if first.name != name && list.get(&first.name).is_none() => {
+                Err(later(format!("it waits for `{}`", first.name)))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -298,7 +312,7 @@ impl ListClient {
     }
 
     fn name_taken(&self, name: &str) -> Refusal {
-        let help = if self.pipelines.kinds().services.get(name).is_some() {
+        let help = if self.pipelines.services().get(name).is_some() {
             "to join the cluster, empty this server's data directory; or, to drop all calls that the cluster has \
              answered and continue from this server's data, stop all servers, and empty the other servers' \
              data directories, and remove `cluster.raft` from this server's"

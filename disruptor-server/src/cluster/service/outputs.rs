@@ -87,7 +87,7 @@ impl Outputs {
 
     /// Returns `None` while this server doesn't know whether its outputs are right.
     pub(in crate::cluster) fn own_range(&self, service: &str) -> Option<Offer> {
-        match self.pipelines.kinds().services.get(service).map(|host| host.replica.outputs()) {
+        match self.pipelines.services().get(service).map(|host| host.replica.outputs()) {
             Some(OutputsState::Unchecked) => None,
             Some(OutputsState::Complete) if !self.marks(service).is_outdated().ok()? => {
                 let hosted = self.pipelines.get(&outputs_name(service))?;

@@ -144,7 +144,7 @@ fn replaced(name: &str, last: LastEvent) -> ApiError {
 
 /// Whether a service on this server may still produce outputs that another replica already has.
 fn is_behind(app: &Shared, service: &str) -> bool {
-    let status = app.pipelines.kinds().services.get(service).map(|host| host.status());
+    let status = app.pipelines.services().get(service).map(|host| host.status());
     let Some(status) = status else { return true };
     let has_caught_up = status.phase == ServicePhase::Live && status.processed >= status.committed;
     !has_caught_up

@@ -22,7 +22,10 @@ pub(in crate::http) async fn service_contract(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response> {
-    let service = service_of(&*find(&app, &pipeline)?)?;
+    let service = match app.pipelines.services().partitions(&pipeline) {
+        Some(partitions) => partitions[0].clone(),
+        None => service_of(&*find(&app, &pipeline)?)?,
+    };
     let version = service.backend.status().build_version;
-    Ok(json(&service.backend.client_schemas().openapi(&service.name, version)))
+    Ok(json(&service.backend.client_schemas().openapi(&pipeline, version)))
 }

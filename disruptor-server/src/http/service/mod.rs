@@ -5,6 +5,7 @@ mod contract;
 mod failure;
 mod input;
 mod operate;
+mod partitions;
 mod routed;
 mod wait;
 
@@ -38,6 +39,7 @@ use wait::{read_index, run_queries, send_with_retries};
 pub(super) use connect::{__path_connect, connect};
 pub(super) use contract::{__path_service_contract, service_contract};
 pub(super) use operate::*;
+pub(super) use partitions::{__path_list_partitions, list_partitions};
 pub(super) use routed::Routed;
 
 /// The options of a call.
@@ -51,7 +53,7 @@ pub(super) struct CallOptions {
 }
 
 /// The options of a query.
-#[derive(Clone, Copy, Debug, Default, Deserialize, IntoParams)]
+#[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct QueryOptions {
@@ -65,6 +67,9 @@ pub(super) struct QueryOptions {
     /// Have a majority confirm that the state includes every call that was answered before, on any server.
     /// That is the default without `after` and `stale`.
     linearizable: Option<bool>,
+    /// In a service with partitions, ask the one that has this key. Without it, `reply` is an array with the
+    /// reply of each partition, and `sequence` is -1.
+    key: Option<String>,
 }
 
 /// The response to a call or a query.
@@ -192,12 +197,21 @@ pub(super) struct Request<'a> {
     pub(super) headers: &'a HeaderMap,
 }
 
-async fn respond(app: &App, request: Request<'_>, body: Body) -> Result<Response> {
+async fn respond(app: &Shared, request: Request<'_>, body: Body) -> Result<Response> {
     Ok(start(app, request, body).await?.response(app).await)
 }
 
 /// Appends a call to the log, or answers a query.
-pub(super) async fn start(app: &App, request: Request<'_>, body: Body) -> Result<Routed> {
+pub(super) async fn start(app: &Shared, request: Request<'_>, body: Body) -> Result<Routed> {
+    match app.pipelines.services().partitions(request.target.service) {
+        // Box this future, so that the futures of all other requests stay small.
+        Some(partitions) => Box::pin(partitions::route(app, partitions, request, body)).await,
+        None => start_here(app, request, body).await,
+    }
+}
+
+/// Like [`start`], for a service without partitions, or for one partition.
+async fn start_here(app: &App, request: Request<'_>, body: Body) -> Result<Routed> {
     let Request { target: Target { service: name, route }, options, caller, access, headers } = request;
     let hosted = find(app, name)?;
     let service = service_of(&hosted)?;
@@ -205,6 +219,7 @@ pub(super) async fn start(app: &App, request: Request<'_>, body: Body) -> Result
     // A request that waits must not keep the pipeline open.
     drop(hosted);
 
+    partitions::check_key(service.partition, options.key.as_ref())?;
     let timeout = check_timeout(options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS))?;
     let id = if route == Route::Call { idempotency_key(headers)? } else { None };
     let (body, mut memory) = read_all(app, name, caller, headers, body).await.map_err(with_size_help)?;

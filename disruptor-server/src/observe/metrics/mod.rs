@@ -248,6 +248,14 @@ impl Scrape {
                 self.services().filter_map(|(service, status)| Some((labels(service, []), read(status)?)));
             write_metric(out, name, help, values)?;
         }
+        let partitions = Vec::from_iter(self.services().filter_map(|(name, status)| {
+            let partition = status.partition.as_ref()?;
+            Some((labels(name, [("service", &partition.service), ("partition", &partition.index.to_string())]), 1_u64))
+        }));
+        if !partitions.is_empty() {
+            let help = "Always 1. The labels name the service of which the pipeline is a partition";
+            write_metric(out, "disruptor_service_partition_info", help, partitions.into_iter())?;
+        }
         self.encode_channels(out)?;
         self.encode_phases(out)
     }

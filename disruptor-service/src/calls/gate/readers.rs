@@ -1,4 +1,4 @@
-//! Keeps an input out of the log unless every voter reads it as the same value.
+//! Keeps an input out of the log unless it belongs there, and every voter reads it as the same value.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -6,8 +6,9 @@ use std::sync::Arc;
 use disruptor_shape::{Mismatch, Shape, ignored_field};
 
 use super::Refusals;
-use crate::base::declaration::Declaration;
+use crate::base::declaration::{Declaration, HashStored};
 use crate::base::error::CallError;
+use crate::base::partition::{Partition, hash_stored, of_message};
 use crate::stored::codec::is_same_input;
 use crate::stored::contract::{Codec, INPUT, Input, StoredType};
 
@@ -18,6 +19,8 @@ pub(crate) struct Readers {
     others: Vec<(String, StoredType)>,
     codec: Codec,
     is_same_input: fn(&[u8], &[u8]) -> bool,
+    partition: Option<Partition>,
+    hash: HashStored,
 }
 
 impl Readers {
@@ -27,13 +30,26 @@ impl Readers {
         codec: Codec,
         voters: impl Iterator<Item = (&'a String, &'a StoredType)>,
         refused: Refusals,
+        partition: Option<Partition>,
     ) -> Option<Arc<Self>> {
         let differing = voters.filter(|(_, input)| *input != own);
         let others: Vec<_> = differing.map(|(name, input)| (name.clone(), input.clone())).collect();
-        let is_needed = !others.is_empty() || !refused.is_empty() || matches!(own, StoredType::Input(_));
+        let is_needed = !others.is_empty()
+            || !refused.is_empty()
+            || partition.is_some()
+            || matches!(own, StoredType::Input(_));
         is_needed.then(|| {
-            Arc::new(Self { refused, own: own.clone(), others, codec, is_same_input: is_same_input::<D> })
+            let is_same_input = is_same_input::<D>;
+            Arc::new(Self { refused, own: own.clone(), others, codec, is_same_input, partition, hash: hash_stored::<D> })
         })
+    }
+
+    /// Fails unless a message from another service belongs in this log, and every voter reads it.
+    pub(crate) fn admit_message(&self, message: &[u8]) -> Result<(), String> {
+        if let Some(own) = self.partition {
+            check_partition(own, of_message(self.hash, message, own.count))?;
+        }
+        self.admit(message).map(drop)
     }
 
     /// Like [`admit`](Self::admit), and refuses what only services may send, and what was just refused.
@@ -45,6 +61,10 @@ impl Readers {
         if let (StoredType::Input(_), Input::Message(_)) = (&self.own, Input::split(input)) {
             let reason = "only a service can send a message: send it through a channel".to_owned();
             return Err(CallError::Invalid { reason });
+        }
+        if let Some(own) = self.partition {
+            let checked = (self.hash)(input).and_then(|hash| check_partition(own, Partition::of(hash, own.count)));
+            checked.map_err(|reason| CallError::Invalid { reason })?;
         }
         let input = self.admit(input).map_err(|reason| CallError::Invalid { reason })?;
         self.refused.obstacle(caller, &input).map_or(Ok(input), |reason| Err(CallError::Invalid { reason }))
@@ -106,6 +126,17 @@ impl Readers {
             _ => Ok(None),
         }
     }
+}
+
+fn check_partition(own: Partition, of_key: Partition) -> Result<(), String> {
+    if of_key == own {
+        return Ok(());
+    }
+    Err(format!(
+        "the input's key belongs to partition {}, but it was sent to partition {}: send it with the key that \
+         the service's `partition` returns",
+        of_key.index, own.index
+    ))
 }
 
 fn unknown(path: String) -> Mismatch {

@@ -22,7 +22,7 @@ use crate::base::sync::lock;
 use crate::channels::outbox::{Mismatch, Outbox};
 use crate::channels::request::{Action, Answer, Batch, Request, encode};
 use crate::channels::route::is_same_name;
-use crate::channels::table::{Problem, Progress, is_in_use};
+use crate::channels::table::{Problem, Progress};
 use crate::ring::ports::Ports;
 use crate::run::shared::Shared;
 use crate::stored::position::Position;
@@ -37,7 +37,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::
 pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>) -> io::Result<()> {
     let outboxes = lock(&ports.channels.outboxes);
     // A channel is in use if this build declares its target, or if messages of an earlier build still wait.
-    for (target, _) in outboxes.iter().filter(|(name, outbox)| is_in_use(name, outbox, D::TARGETS)) {
+    for (target, _) in outboxes.iter().filter(|(name, outbox)| ports.channels.is_in_use(name, outbox)) {
         let thread = thread::Builder::new().name(format!("{}/to-{target}", D::NAME));
         let shared = Arc::clone(shared);
         let ports = Arc::clone(ports);
@@ -105,7 +105,7 @@ impl<D: Declaration> Courier<'_, D> {
     fn run(&self) {
         let mut backoff = RETRY_BACKOFF;
         let mut last_seen = LastSeen::Unknown;
-        let is_needed = || self.with_outbox(|outbox| is_in_use(self.target, outbox, D::TARGETS));
+        let is_needed = || self.with_outbox(|outbox| self.ports.channels.is_in_use(self.target, outbox));
         while !self.ports.is_stopping.get() && is_needed() {
             match self.deliver_and_check(last_seen) {
                 Ok(position) => {

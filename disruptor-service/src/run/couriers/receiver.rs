@@ -112,7 +112,7 @@ impl<'a, D: Declaration> Writer<'a, D> {
                 // The channel's position covers a message's bytes, so those are logged as they are.
                 let readers = self.shared.gate.readers();
                 let is_readable =
-                    |input: &[u8]| readers.as_ref().map_or(Ok(()), |it| it.admit(input).map(drop));
+                    |input: &[u8]| readers.as_ref().map_or(Ok(()), |it| it.admit_message(input));
                 batch.entries::<D>(sender, position, self.max_input_bytes, is_readable)?
             }
             // The commit of an entry that changes nothing proves that this replica still leads.

@@ -143,6 +143,7 @@ fn reused_number(sequence: i64) -> ApiError {
     get,
     path = "/api/v1/disruptor/{pipeline}/connect",
     tag = "services",
+    params(("direct" = Option<bool>, Query, description = "If `true`, a server that doesn't lead redirects to the leader")),
     responses((status = 101, description = "The connection is now a WebSocket")),
 )]
 pub(in crate::http) async fn connect(
