@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use disruptor_api::{ClusterDetails, ClusterRecovery, LostServers, RecoveryPlan, Seed, build};
+use disruptor_api::{ClusterDetails, ClusterRecovery, LostServers, Move, RecoveryPlan, Seed, build};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -48,6 +48,23 @@ impl Client {
         let body =
             serde_json::to_vec(&build!(LostServers { lost: Some(lost.to_vec()) })).map_err(Error::data)?;
         let mut call = Call::new("POST /api/v1/cluster/recover", &[]).body("application/json", &body);
+        call.extra_time = RECOVERY_TIME;
+        self.http.json(&call)
+    }
+
+    /// Returns the moves that would spread the replicas and the leaders evenly, and empty the servers `without`.
+    pub fn rebalance_plan(&self, without: &[String]) -> Result<Vec<Move>> {
+        self.ask_for_moves("GET /api/v1/cluster/rebalance", without)
+    }
+
+    /// Works on those moves for a few seconds, and returns the ones that remain.
+    pub fn rebalance(&self, without: &[String]) -> Result<Vec<Move>> {
+        self.ask_for_moves("POST /api/v1/cluster/rebalance", without)
+    }
+
+    fn ask_for_moves(&self, route: &'static str, without: &[String]) -> Result<Vec<Move>> {
+        let without = (!without.is_empty()).then(|| without.join(","));
+        let mut call = Call::new(route, &[]).query(&[("without", without)]).idempotent();
         call.extra_time = RECOVERY_TIME;
         self.http.json(&call)
     }

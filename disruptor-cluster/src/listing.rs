@@ -17,6 +17,9 @@ pub struct Listing {
     /// Whether the pipeline came from a node's directory, and so must not begin empty.
     #[serde(default, rename = "has_events")]
     pub is_imported: bool,
+    /// The names of the nodes that have its voters. If it is empty, all have.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub servers: BTreeSet<String>,
 }
 
 impl Listing {
@@ -24,7 +27,13 @@ impl Listing {
     #[must_use]
     pub fn new(definition: String) -> Self {
         // The id 0 is that of the list itself.
-        Self { id: fastrand::u64(1..), definition, version: 0, is_imported: false }
+        Self { id: fastrand::u64(1..), definition, version: 0, is_imported: false, servers: BTreeSet::new() }
+    }
+
+    /// Whether the node with this name should have one of the voters.
+    #[must_use]
+    pub fn is_on(&self, node: &str) -> bool {
+        self.servers.is_empty() || self.servers.contains(node)
     }
 }
 
@@ -34,6 +43,7 @@ pub struct List {
     /// Each name's last listing, with the revision of the edit that has changed it last.
     slots: BTreeMap<String, (Listing, u64)>,
     deleted: BTreeSet<(String, u64)>,
+    remote_standbys: BTreeSet<String>,
 }
 
 impl List {
@@ -53,6 +63,20 @@ impl List {
     #[must_use]
     pub fn is_deleted(&self, name: &str, id: u64) -> bool {
         self.deleted.contains(&(name.to_owned(), id))
+    }
+
+    /// Returns the names of the nodes that copy everything, and don't vote.
+    #[must_use]
+    pub fn remote_standbys(&self) -> &BTreeSet<String> {
+        &self.remote_standbys
+    }
+
+    pub(crate) fn set_remote_standby(&mut self, node: String, is_standby: bool) {
+        if is_standby {
+            self.remote_standbys.insert(node);
+        } else {
+            self.remote_standbys.remove(&node);
+        }
     }
 
     /// Returns 0 for a name that was never used.

@@ -2,7 +2,7 @@
 
 /// Raise this when any message between nodes changes, including those of `disruptor-server`, or when an entry
 /// of a log gets a new variant.
-pub(crate) const VERSION: u8 = 5;
+pub(crate) const VERSION: u8 = 6;
 
 /// Why a node refuses one that has another version.
 pub(crate) const MISMATCH: &str =

@@ -38,6 +38,9 @@ pub struct Arguments {
     /// Listen for the other servers here [default: this server's address in --peers, or 127.0.0.1:7946]
     #[arg(long, value_name = "ADDRESS", requires = "clustered")]
     cluster_bind: Option<SocketAddr>,
+    /// Run at the second site: copy everything, and vote only after `cluster recover` there
+    #[arg(long, requires = "clustered")]
+    second_site: bool,
     /// Join a cluster whose servers find each other through --seed, instead of --peers
     #[arg(long)]
     cluster: bool,
@@ -120,6 +123,7 @@ impl Builder {
             node,
             peers,
             cluster_bind,
+            second_site,
             cluster,
             seed,
             nats: None,
@@ -138,6 +142,7 @@ impl Builder {
             let given = ClusterSettings {
                 node,
                 bind: cluster_bind,
+                second_site: second_site.then_some(true),
                 seeds: seed,
                 peers,
                 ..ClusterSettings::default()

@@ -7,6 +7,7 @@ mod common;
 mod counter;
 mod demo;
 mod rig;
+mod scaling;
 mod steering;
 
 use rig::Node;

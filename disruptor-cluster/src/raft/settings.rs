@@ -55,6 +55,9 @@ pub struct RaftSettings {
     /// How many nodes, including this one, must be up to found a new cluster. The default is all peers,
     /// because one that is down may have the cluster's data. With [`seeds`](Self::seeds), the default is 2.
     pub bootstrap_expect: Option<usize>,
+    /// Whether the node is at the second site. It then copies everything without a vote, until a
+    /// [recovery](crate::Cluster::recover) moves the voters there.
+    pub second_site: bool,
 }
 
 impl RaftSettings {
@@ -76,6 +79,7 @@ impl RaftSettings {
             secrets: Vec::new(),
             lease: Duration::from_millis(400),
             bootstrap_expect: None,
+            second_site: false,
         }
     }
 

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::Error;
 
 /// A node's role in a replicated stream.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Role {
     /// It keeps a replica, and can take over.
     #[default]
@@ -18,7 +18,7 @@ pub enum Role {
 }
 
 /// The state of a replicated stream, as one node sees it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Status {
     /// This node's role.
     pub role: Role,

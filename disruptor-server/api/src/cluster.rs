@@ -38,6 +38,8 @@ pub struct MemberDetails {
     pub since: u64,
     /// The server's version.
     pub version: String,
+    /// Whether the server copies everything from the other site, and doesn't vote.
+    pub remote_standby: bool,
     /// The names of the pipelines that the server leads.
     pub leads: Vec<String>,
     /// The number of pipelines that have a replica on this server.
@@ -206,4 +208,35 @@ pub struct RecoveredPipeline {
     pub node: String,
     /// The sequence after that replica's last event.
     pub next: i64,
+}
+
+/// A step of a rebalance.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Move {
+    /// The pipeline's name.
+    pub pipeline: String,
+    /// What moves.
+    pub kind: MoveKind,
+    /// The servers that give it up.
+    pub from: Vec<String>,
+    /// The servers that get it.
+    pub to: Vec<String>,
+    /// Once a move of replicas has begun, how many events the new ones lack.
+    pub lag: Option<u64>,
+}
+
+/// What a step of a rebalance moves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "describe", derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MoveKind {
+    /// Replicas, with their data.
+    #[default]
+    Replica,
+    /// The leadership.
+    Leader,
 }

@@ -47,6 +47,10 @@ pub struct Definition {
     /// flow of a replicated pipeline can include the built-in stage `replicate`. The default is `quorum` in a
     /// cluster, and `local` otherwise. A change that omits this key keeps the pipeline's value.
     pub consistency: Option<Consistency>,
+    /// On how many servers of a cluster the pipeline is, at least 3. The default is all of them. After a
+    /// change, `disruptor cluster rebalance` moves the replicas.
+    #[cfg_attr(feature = "describe", schema(example = 3, minimum = 3))]
+    pub replicas: Option<u32>,
     /// How the thread that writes the journal waits for events. The default is `blocking`.
     pub wait_strategy: Option<WaitStrategy>,
     /// Which events are kept: `all`, a time such as `7 days`, or a size such as `10 GiB`. Events that a stage
@@ -159,7 +163,7 @@ pub enum Consistency {
     /// An event is acknowledged once it is on disk. There are no replicas.
     #[default]
     Local,
-    /// The same as `quorum`.
+    /// Like `quorum`, and a remote standby copies the events afterwards. An alert says if the cluster has none.
     Async,
     /// An event is acknowledged once it is on the leader's disk and a majority of the replicas has it. A
     /// failover loses nothing.

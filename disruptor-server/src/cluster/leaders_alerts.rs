@@ -53,7 +53,7 @@ impl Cluster {
     /// a service also runs the stages of its outputs pipeline, so that pipeline is included.
     fn pipelines_by_other_leader(&self) -> BTreeMap<String, BTreeSet<String>> {
         let mut led = BTreeMap::<String, BTreeSet<String>>::new();
-        for (name, status) in self.replicas.statuses() {
+        for (name, status) in self.all_statuses() {
             let Some(leader) = status.leader.filter(|leader| leader != self.node()) else { continue };
             let pipelines = led.entry(leader).or_default();
             if self.has_service(&name) {

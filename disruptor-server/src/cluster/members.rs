@@ -1,21 +1,14 @@
 //! An operator's changes of the set of servers, and what gossip displays of it.
 
 use std::collections::BTreeSet;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use disruptor_api::Problem;
 use disruptor_cluster::membership::{self, Pipeline, State};
 use disruptor_cluster::replication::Role;
-use disruptor_cluster::{Recovered, RecoveryPlan};
 
-use super::{Cluster, INTERVAL};
+use super::Cluster;
 use crate::pipelines::{Refusal, Result};
-use crate::util::log;
-
-/// One round recovers the list, and the next one the pipelines that this server then learns of.
-const MAX_RECOVERY_ROUNDS: usize = 3;
-const RECOVERY_ROUND_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Cluster {
     /// Fails if joining the server at `seed` could connect two clusters, which would then refuse events.
@@ -48,41 +41,6 @@ impl Cluster {
             self.membership.dismiss(node);
         }
         Ok(is_known)
-    }
-
-    pub(crate) fn plan_recovery(&self, lost: Option<&[String]>) -> Result<RecoveryPlan> {
-        self.replicas.ensure_running()?;
-        Ok(self.raft.plan_recovery(lost)?)
-    }
-
-    /// Continues each pipeline without a leader from its best surviving replica. Without `lost`, the servers
-    /// that don't respond count as lost.
-    pub(crate) fn recover(&self, lost: Option<&[String]>) -> Result<Vec<Recovered>> {
-        // Decide once who is lost, or a survivor that falls silent between two rounds would count, too.
-        let lost = self.plan_recovery(lost)?.lost;
-        let mut all = Vec::new();
-        for _ in 0..MAX_RECOVERY_ROUNDS {
-            self.replicas.ensure_running()?;
-            let recovered = self.raft.recover_without(&lost)?;
-            if recovered.is_empty() {
-                break;
-            }
-            for Recovered { name, node, .. } in &recovered {
-                let what = if name.is_empty() {
-                    "the pipeline list".to_owned()
-                } else {
-                    format!("pipeline `{name}`")
-                };
-                log(format_args!("{what}: recovered from the replica on `{node}`"));
-            }
-            all.extend(recovered);
-            let deadline = Instant::now() + RECOVERY_ROUND_TIMEOUT;
-            while self.list.obey_all().is_err() && Instant::now() < deadline {
-                thread::sleep(INTERVAL);
-            }
-            thread::sleep(INTERVAL);
-        }
-        Ok(all)
     }
 
     /// Tells gossip of this server's roles, and of the servers that only Raft has found. `shown` has the

@@ -4,20 +4,25 @@
 //! |---|---|
 //! | [`Replicas`] | this server's replicas: their records, and their replication |
 //! | [`ListClient`] | makes the replicas obey the cluster's list of pipelines, and edits that list |
+//! | [`Elsewhere`] | what the other servers' replicas report |
 //! | [`Leaders`] | moves leaderships, for an operator or for balance |
 //! | [`Outputs`] | copies services' outputs between servers. Each service's `Keeper` decides when |
 //! | [`Warnings`] | the alerts about the cluster |
 //!
-//! `requests` has all that servers ask each other. `start`, `stop` and `members` concern the whole server.
+//! `requests` has all that servers ask each other. `start`, `stop`, `members`, `placement` and `recovery`
+//! concern the whole server.
 
 mod clocks;
 mod compare;
+mod elsewhere;
 mod host;
 mod leaders;
 mod leaders_alerts;
 mod list;
 mod members;
+mod placement;
 mod record;
+mod recovery;
 mod relay;
 mod replicas;
 mod requests;
@@ -26,10 +31,11 @@ mod start;
 mod stop;
 mod warnings;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use disruptor_api::Problem;
+use disruptor_api::{PipelineStatus, Problem};
 use disruptor_cluster::membership::Membership;
 use disruptor_cluster::{Cluster as Raft, Error, Turn};
 use disruptor_engine::Sequence;
@@ -37,8 +43,10 @@ use disruptor_engine::Sequence;
 pub(crate) use compare::{Comparison, Verdict};
 pub(crate) use service::export_groups;
 
+use crate::observe::closed_status;
 use crate::pipelines::Pipelines;
 use crate::settings::ClusterSettings;
+use elsewhere::{Elsewhere, Report};
 use leaders::Leaders;
 use list::ListClient;
 use replicas::Replicas;
@@ -56,6 +64,7 @@ pub(crate) struct Cluster {
     pub(crate) membership: Membership,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) list: Arc<ListClient>,
+    pub(crate) elsewhere: Arc<Elsewhere>,
     pub(crate) leaders: Leaders,
     pub(crate) outputs: Outputs,
     pub(crate) warnings: Warnings,
@@ -81,6 +90,50 @@ impl Cluster {
             Err(refusal) if self.replicas.is_leaving() => Some(one_line(&refusal.problems())),
             _ => self.list.problem(),
         }
+    }
+
+    /// Returns the status of every replicated pipeline, whichever servers have it.
+    pub(crate) fn all_statuses(&self) -> BTreeMap<String, disruptor_cluster::replication::Status> {
+        let mut all = self.elsewhere.statuses();
+        all.extend(self.replicas.statuses());
+        all
+    }
+
+    /// Returns the pipeline that decides which servers have this one: for a service's outputs, its log.
+    pub(crate) fn placed_with<'a>(&'a self, name: &'a str) -> &'a str {
+        self.pipelines.services().owner_of(name).map_or(name, |host| &host.name)
+    }
+
+    pub(crate) fn is_remote_standby(&self, server: &str) -> bool {
+        self.elsewhere.list().remote_standbys().contains(server)
+    }
+
+    fn own_reports(&self) -> BTreeMap<String, Report> {
+        let report = |(name, status): (String, _)| {
+            let voters = self.replicas.details(&name).map(|it| it.voters).unwrap_or_default();
+            let is_movable = self.leaders.may_balance() && !self.replicas.is_promoted(&name);
+            let lag_time = self.replicas.lag_time(&name);
+            (name, Report { status, voters, lag_time, is_movable })
+        };
+        self.replicas.statuses().into_iter().map(report).collect()
+    }
+
+    /// Returns the status of the pipelines that only other servers have, as their leaders report it.
+    pub(crate) fn statuses_elsewhere(&self) -> Vec<PipelineStatus> {
+        let mut by_holder = BTreeMap::<_, Vec<_>>::new();
+        for name in self.elsewhere.names() {
+            let names = by_holder.entry(self.elsewhere.holder(&name)).or_default();
+            names.extend(self.has_service(&name).then(|| crate::services::outputs_name(&name)));
+            names.push(name);
+        }
+        let mut all = Vec::new();
+        for (holder, names) in by_holder {
+            let request = requests::Request::Statuses(names.clone());
+            let json = holder.and_then(|holder| request.ask::<String>(&self.raft, &holder, 4 * INTERVAL).ok());
+            let reported = json.and_then(|json| serde_json::from_str::<Vec<_>>(&json).ok());
+            all.extend(reported.unwrap_or_else(|| names.into_iter().map(closed_status).collect()));
+        }
+        all
     }
 
     /// Whether this program has a service with this name.

@@ -39,7 +39,7 @@ pub(super) fn send_messages(
     messages: &[u8],
 ) -> Result<Vec<u8>, String> {
     let cluster = cluster.upgrade().ok_or(STOPPING)?;
-    let leader = cluster.replicas.other_leader(service).ok_or("the receiver has no leader")?;
+    let leader = cluster.elsewhere.other_leader(service).ok_or("the receiver has no leader")?;
     let response =
         Request::Messages(service, Bytes::copy_from_slice(messages)).ask(&cluster.raft, &leader, TIMEOUT);
     response.map_err(|reason| format!("the receiver's leader `{leader}` {reason}"))
@@ -58,11 +58,15 @@ impl Relay for Weak<Cluster> {
             .map_err(|it| one_line(&it.problems()))
     }
 
+    fn is_elsewhere(&self, pipeline: &str) -> bool {
+        self.upgrade().is_some_and(|cluster| cluster.elsewhere.has(pipeline))
+    }
+
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError> {
         let later = |reason: &str| InletError::Remote { reason: reason.to_owned(), is_lasting: false };
         let cluster = self.upgrade().ok_or_else(|| later(STOPPING))?;
         let leader =
-            cluster.replicas.other_leader(pipeline).ok_or_else(|| later("no server leads it now"))?;
+            cluster.elsewhere.other_leader(pipeline).ok_or_else(|| later("no server leads it now"))?;
         let mut last = -1;
         let mut bytes = 0;
         let ends_request = |event: &Delivery| {

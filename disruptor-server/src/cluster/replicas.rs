@@ -11,6 +11,7 @@ use std::{mem, thread};
 use disruptor_api::Problem;
 use disruptor_cluster::replication::{self, Consistency, Details, Replication, Role, Status};
 use disruptor_cluster::{Error, Listing};
+use disruptor_engine::Sequence;
 use disruptor_engine::replica::fence_off;
 
 use super::host::{Fitness, Program};
@@ -51,6 +52,8 @@ struct Replica {
     is_saved: bool,
     /// Stops a start that has read the list before the deletion.
     is_deleted: bool,
+    /// Where the leader was at this time. It is renewed once the replica has got there.
+    lag_mark: (Sequence, Instant),
     /// `None` while it restarts, or if it can't start.
     replication: Option<Replication>,
     /// The last replication holds the `Arc` until nothing uses the directory any more.
@@ -141,6 +144,23 @@ impl Replicas {
         (Duration::from_millis(5) * lock(&self.table).len() as u32).clamp(INTERVAL, 20 * INTERVAL)
     }
 
+    pub(super) fn note_lags(&self) {
+        for replica in lock(&self.table).values_mut() {
+            if let Some(status) = replica.replication.as_ref().map(Replication::status)
+                && status.leader.is_some()
+                && status.next >= replica.lag_mark.0
+            {
+                replica.lag_mark = (status.next.saturating_add_unsigned(status.lag), Instant::now());
+            }
+        }
+    }
+
+    /// Returns how long ago this replica was last known to have all that its leader had.
+    pub(crate) fn lag_time(&self, name: &str) -> Duration {
+        let is_current = self.status(name).is_some_and(|it| it.leader.is_some() && it.lag == 0);
+        lock(&self.table).get(name).filter(|_| !is_current).map_or(Duration::ZERO, |it| it.lag_mark.1.elapsed())
+    }
+
     pub(super) fn is_promoted(&self, name: &str) -> bool {
         lock(&self.table).get(name).is_some_and(|it| it.record.is_promoted)
     }
@@ -182,7 +202,7 @@ impl Replicas {
     /// Adds a replica, without starting it.
     pub(super) fn add(&self, name: &str, record: Record) {
         let replica =
-            Replica { record, is_saved: false, is_deleted: false, replication: None, user: Weak::new() };
+            Replica { record, is_saved: false, is_deleted: false, lag_mark: (0, Instant::now()), replication: None, user: Weak::new() };
         assert!(lock(&self.table).insert(name.to_owned(), replica).is_none(), "a name has one replica");
     }
 
@@ -305,18 +325,26 @@ impl Replicas {
         end(name, taken, Duration::ZERO, Replication::stop)
     }
 
-    /// Removes the replica of a pipeline that the list has deleted. Nothing else removes a replica.
-    pub(super) fn remove(&self, name: &str) -> Result {
+    /// Stops the replica, and returns whether its group has removed it first.
+    pub(super) fn leave(&self, name: &str) -> Result<bool> {
+        self.pipelines.assert_changes_locked();
+        let replication = lock(&self.table).get_mut(name).and_then(|it| it.replication.take());
+        let has_left = replication.is_some_and(|it| it.leave(HANDOVER_TIMEOUT));
+        self.halt(name).map(|()| has_left)
+    }
+
+    /// Removes the replica of a pipeline that the list has deleted or moved. Nothing else removes a replica.
+    pub(super) fn remove(&self, name: &str, reason: &str) -> Result {
         self.pipelines.assert_changes_locked();
         self.id(name).map_or(Ok(()), |id| self.stop_deleted(name, id))?;
         self.pipelines.remove_closed(name)?;
         self.forget(name);
-        log(format_args!("pipeline `{name}`: it was deleted, so its replica here is removed"));
+        log(format_args!("pipeline `{name}`: {reason}, so its replica here is removed"));
         Ok(())
     }
 
     /// Frees the name for another pipeline, and keeps the files.
-    pub(super) fn move_aside(&self, name: &str) -> Result {
+    pub(super) fn move_aside(&self, name: &str, reason: &str) -> Result {
         self.pipelines.assert_changes_locked();
         self.halt(name)?;
         let directory = self.pipelines.directory().join(name);
@@ -327,8 +355,7 @@ impl Replicas {
                 Refusal::Failed(Problem::new(format!("cannot move {} aside: {error}", directory.display())))
             })?;
             log(format_args!(
-                "pipeline `{name}`: moved this server's replica to {}, because the cluster lists a different \
-                 pipeline under this name",
+                "pipeline `{name}`: moved this server's replica to {}, because {reason}",
                 moved.display()
             ));
         }

@@ -12,6 +12,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Cluster, Raft, one_line};
+use super::placement::LEAD_TIMEOUT;
+use crate::observe::closed_status;
 use crate::pipeline::Delivery;
 use crate::pipelines::Refusal;
 
@@ -50,6 +52,15 @@ pub(super) enum Request<'a> {
     /// The replicas whose leadership may move.
     Movable,
     Clock,
+    /// A report of each of the receiver's replicas.
+    Replicas,
+    /// The status of these pipelines, as JSON.
+    Statuses(Vec<String>),
+    /// The receiver should take over this pipeline.
+    Lead(&'a str),
+    /// What a recovery without these servers would do to the receiver's pipelines.
+    PlanRecovery(Vec<String>),
+    Recover(Vec<String>),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -122,6 +133,14 @@ impl Cluster {
                 encode(&serde_json::to_string(&alerts).ok()?)
             }
             Request::Movable => encode(&self.leaders.offer()),
+            Request::Replicas => encode(&self.own_reports()),
+            Request::Statuses(names) => {
+                let status = |name: String| self.pipelines.get(&name).map_or_else(|| closed_status(name), |it| it.pipeline.report());
+                encode(&serde_json::to_string(&Vec::from_iter(names.into_iter().map(status))).ok()?)
+            }
+            Request::Lead(name) => encode(&self.leaders.take(name, LEAD_TIMEOUT)),
+            Request::PlanRecovery(lost) => encode(&self.raft.plan_recovery(Some(&lost)).map_err(|it| it.to_string())),
+            Request::Recover(lost) => encode(&self.recover_own(&lost).map_err(|it| one_line(&it.problems()))),
             Request::Clock => encode(&SystemTime::now()),
         })
     }

@@ -14,7 +14,7 @@ use disruptor_engine::files;
 
 use super::record::{DELETED, Record};
 use super::service::Keeper;
-use super::{Cluster, INTERVAL, Leaders, ListClient, Outputs, Raft, Replicas, Warnings, one_line, relay};
+use super::{Cluster, Elsewhere, INTERVAL, Leaders, ListClient, Outputs, Raft, Replicas, Warnings, one_line, relay};
 use crate::pipeline::BoxError;
 use crate::pipelines::{Pipelines, is_replica};
 use crate::settings::ClusterSettings;
@@ -36,9 +36,10 @@ impl Cluster {
         let records = Record::read_all(data).map_err(|error| Error::Data { path: data.to_owned(), error })?;
         let raft = start_raft(&mut settings, url, data).map_err(failed)?;
         let replicas = Arc::new(Replicas::new(&raft, &pipelines));
+        let elsewhere = Arc::new(Elsewhere::new(&raft, &replicas));
         let cluster = Arc::new(Self {
             membership: settings.for_gossip(url).and_then(Membership::start).map_err(failed)?,
-            list: Arc::new(ListClient::new(&raft, &pipelines, &replicas)),
+            list: Arc::new(ListClient::new(&raft, &pipelines, &replicas, &elsewhere)),
             leaders: Leaders::new(&raft, &pipelines, &replicas, settings.balance.unwrap_or(true)),
             outputs: Outputs::new(&raft, &pipelines, &replicas),
             warnings: Warnings::default(),
@@ -46,6 +47,7 @@ impl Cluster {
             own_alerts: OnceLock::new(),
             leave_outcome: Mutex::default(),
             raft,
+            elsewhere,
             replicas,
             pipelines,
             settings,
@@ -90,8 +92,13 @@ impl Cluster {
         let mut shown = BTreeSet::new();
         self.repeat("cluster-gossip", move |cluster| {
             cluster.gossip(&mut shown);
-            cluster.leaders.balance();
+            cluster.leaders.balance(&cluster.all_statuses());
             thread::sleep(cluster.replicas.idle_pause().min(3 * INTERVAL));
+        })?;
+        self.repeat("cluster-reports", |cluster| {
+            cluster.replicas.note_lags();
+            cluster.elsewhere.survey_if_needed();
+            thread::sleep(cluster.replicas.idle_pause() / 2);
         })?;
         self.repeat("cluster-clocks", |cluster| {
             cluster.replicas.fitness().clocks.read();

@@ -27,9 +27,14 @@ impl Cluster {
         if let Some(still_voting) = &*outcome {
             return Ok(still_voting.clone());
         }
+        self.check_nothing_is_placed_here()?;
         // This is the last step that can refuse the leave.
         self.raft.begin_leave()?;
         self.replicas.set_ending(Ending::Leaving);
+        // If this fails, an alert asks for `cluster remove`.
+        if self.raft.is_remote_standby() {
+            drop(self.raft.set_remote_standby(self.node(), false));
+        }
         // A replica that doesn't run loses its vote once this server has left the list.
         let mut still_voting = self.replicas.stop_all(limit, Replication::leave);
         if !self.raft.leave(limit) {

@@ -66,7 +66,11 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
             app.cluster.as_ref().map(|it| it.list.all_pipelines()).unwrap_or_default();
         // Wait for any change of a pipeline to end, so that each pipeline is listed as open or as failed.
         let _one_at_a_time = app.pipelines.lock_changes();
-        let all_targets = targets_by_pipeline(&app, replicated);
+        let mut all_targets = targets_by_pipeline(&app, replicated);
+        let elsewhere = app.cluster.iter().flat_map(|it| it.elsewhere.names());
+        for name in elsewhere.filter(|name| app.pipelines.services().get(name).is_some()) {
+            all_targets.entry(crate::services::outputs_name(&name)).or_default();
+        }
         let services = app.pipelines.services().clone();
         let pipelines = all_targets.into_iter().map(|(name, mut targets)| {
             // A pipeline's *targets* are the pipelines in which it causes events. For a service, they include

@@ -50,12 +50,12 @@ fn describe_cluster(app: &App, access: &Access, cluster: &Cluster) -> ClusterDet
     } else {
         (gossip_problem.into_iter().chain(cluster.problem()).collect(), cluster.warnings())
     };
-    let visible = cluster.replicas.statuses().into_iter().filter(|(name, _)| is_visible(name));
+    let visible = cluster.all_statuses().into_iter().filter(|(name, _)| is_visible(name));
     let pipelines: Vec<_> =
         visible.map(|(name, status)| describe_pipeline(cluster, &members, name, status)).collect();
     build!(ClusterDetails {
         node: cluster.node().to_owned(),
-        members: members.iter().map(|it| describe_member(it, &pipelines, &is_visible)).collect(),
+        members: members.iter().map(|it| describe_member(cluster, it, &pipelines, &is_visible)).collect(),
         pipelines,
         problems,
         warnings,
@@ -71,6 +71,8 @@ fn describe_pipeline(
     status: Status,
 ) -> ReplicatedPipeline {
     let details = cluster.replicas.details(&name);
+    let voters = details.as_ref().map(|it| it.voters.clone());
+    let voters = voters.or_else(|| Some(cluster.elsewhere.report(&name)?.1.voters)).unwrap_or_default();
     build!(ReplicatedPipeline {
         copies: members
             .iter()
@@ -83,7 +85,7 @@ fn describe_pipeline(
         role: if status.role == Role::Leader { ReplicaRole::Leader } else { ReplicaRole::Standby },
         next: status.next,
         lag: status.lag,
-        voters: details.as_ref().map(|details| details.voters.clone()).unwrap_or_default(),
+        voters,
         problem: status.problem,
         warning: details.and_then(|details| details.warning),
     })
@@ -103,6 +105,7 @@ fn describe_replica(member: &membership::Member, name: &str, leader: Option<&Str
 
 /// Describes a server. Its `leads`, `copies` and `lag` cover only the pipelines that the token may see.
 fn describe_member(
+    cluster: &Cluster,
     member: &membership::Member,
     replicated: &[ReplicatedPipeline],
     is_visible: &dyn Fn(&str) -> bool,
@@ -117,13 +120,14 @@ fn describe_member(
         state: member_state(member.state),
         since: time_in_state.as_secs(),
         version: member.version.clone(),
+        remote_standby: cluster.is_remote_standby(&member.name),
         leads: leads.map(|pipeline| pipeline.name.clone()).collect(),
         copies: pipelines().count(),
         lag: pipelines().map(|pipeline| pipeline.lag).sum(),
     })
 }
 
-fn cluster(app: &App) -> Result<Arc<Cluster>> {
+pub(super) fn cluster(app: &App) -> Result<Arc<Cluster>> {
     app.cluster.clone().ok_or_else(|| {
         ApiError::not_found("this server isn't part of a cluster")
             .code(Code::NoCluster)
@@ -192,6 +196,10 @@ async fn run_command(
 ) -> Result<Response> {
     let cluster = cluster(app)?;
     cluster.replicas.ensure_running()?;
+    if cluster.elsewhere.has(&pipeline) {
+        let detail = format!("this server has no replica of `{pipeline}`");
+        return Err(ApiError::conflict(detail).help("send this to one of its `voters` in GET /api/v1/cluster"));
+    }
     let shared = Arc::clone(&cluster);
     let name = pipeline.clone();
     match blocking(move || command(&shared, &name)).await? {

@@ -1,4 +1,5 @@
-//! Forwards requests that only a pipeline's leader can serve to the leader, with the caller's token.
+//! Forwards requests that only a pipeline's leader can serve to the leader, with the caller's token. A server
+//! without a replica forwards all of a pipeline's requests, to a server that has one.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -38,6 +39,9 @@ use crate::util::poll_until;
 /// Marks a request as forwarded. The value is the original client's address.
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("disruptor-forwarded-for");
 
+/// Lets the receiver forward the request once more, because the sender may not know the leader.
+const MAY_FORWARD: HeaderName = HeaderName::from_static("disruptor-may-forward");
+
 /// The request headers that are forwarded to the leader. `Origin` and `Host` are omitted, because they refer
 /// to this server, which has already checked them.
 const REQUEST_HEADERS: [HeaderName; 11] = [
@@ -56,13 +60,14 @@ const REQUEST_HEADERS: [HeaderName; 11] = [
 
 /// The response headers that are passed back to the client. All other headers concern only the connection to
 /// the leader.
-const RESPONSE_HEADERS: [HeaderName; 10] = [
+const RESPONSE_HEADERS: [HeaderName; 11] = [
     ACCEL_BUFFERING,
     ALLOW,
     CACHE_CONTROL,
     CONTENT_TYPE,
     ETAG,
     INSTANCE,
+    LOCATION,
     RESUME_ID,
     RETRY_AFTER,
     VARY,
@@ -92,18 +97,34 @@ fn is_waiting_pull(uri: &Uri) -> bool {
     is_pull(uri) && uri.query().is_some_and(|query| query.contains("wait="))
 }
 
+pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.contains_key(FORWARDED_FOR)
+}
+
+/// Returns a request to forward, for one whose body has been read and decompressed.
+pub(super) fn post(target: Uri, headers: &HeaderMap, body: Bytes) -> Request<Body> {
+    let mut request = Request::new(Body::from(body));
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = target;
+    request.headers_mut().clone_from(headers);
+    request.headers_mut().remove(CONTENT_ENCODING);
+    request
+}
+
 /// Returns the original client that a forwarded request names.
 pub(super) fn forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
     headers.get(FORWARDED_FOR)?.to_str().ok()?.parse().ok()
 }
 
-/// Another server, which leads a pipeline.
+/// Another server, which leads a pipeline, or has a replica that this one lacks.
 #[derive(Clone)]
 pub(super) struct Leader {
     cluster: Arc<Cluster>,
     pipeline: String,
     node: String,
     url: String,
+    /// Whether `node` was chosen for having a replica, and so needn't lead.
+    is_any_holder: bool,
 }
 
 /// Completes, with the reason, when this server gives up on the leader, for example after a change of
@@ -122,28 +143,34 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
     let (rule, pipeline_in_path) = RULES.find(method, uri.path()).ok()?;
     // Any server serves a route without a pipeline.
     let name = pipeline_in_path.as_deref()?;
+    // The routes of the cluster concern the server that gets them.
+    if !uri.path().starts_with("/api/v1/cluster/") {
+        match Leader::find_holder(app, name, headers) {
+            Ok(None) => {}
+            Ok(Some(holder)) => return Some(holder.detour(rule.served_by, method, uri, headers)),
+            // The handler can delete a pipeline whose servers are all lost.
+            Err(_) if method == Method::DELETE && uri.path().ends_with(name) && rule.served_by == ServedBy::Any => {}
+            Err(failure) => return Some(Detour::Respond(failure.into_response())),
+        }
+    }
     if !needs_leader(rule.served_by, cluster, name) || app.pipelines.services().partitions(name).is_some() {
         return None;
     }
     // If the pipeline holds a service's outputs, requests about its stages go to that service's leader.
     let service = service_in_charge(rule.served_by, app, name);
     let led_pipeline = service.as_deref().unwrap_or(name);
-    // A WebSocket to a service is opened with GET, but it can carry calls, so it doesn't count as a read.
-    let is_read = method.is_safe() && rule.served_by != ServedBy::Connection;
-    let leader = match Leader::find(app, led_pipeline, headers).await {
-        Ok(Some(leader)) => leader,
-        Ok(None) => return None,
+    match Leader::find(app, led_pipeline, headers).await {
+        Ok(leader) => Some(leader?.detour(rule.served_by, method, uri, headers)),
         // `find` fails if no leader is known, or if the request was forwarded once already. This server then
         // answers a read itself, and rejects any other request.
-        Err(_) if is_read => return None,
-        Err(failure) => return Some(Detour::Respond(failure.into_response())),
-    };
-    let is_direct = rule.served_by == ServedBy::Connection
-        && uri.query().is_some_and(|query| query.split('&').any(|it| it == "direct=true"));
-    if (is_direct || cluster.settings.redirect == Some(true)) && can_redirect(rule.served_by, is_read, headers) {
-        return Some(Detour::Respond(leader.redirect(uri).unwrap_or_else(IntoResponse::into_response)));
+        Err(_) if is_read(rule.served_by, method) => None,
+        Err(failure) => Some(Detour::Respond(failure.into_response())),
     }
-    Some(Detour::Forward(leader))
+}
+
+/// A WebSocket to a service is opened with GET, but it can carry calls, so it doesn't count as a read.
+fn is_read(served_by: ServedBy, method: &Method) -> bool {
+    method.is_safe() && served_by != ServedBy::Connection
 }
 
 /// Whether a route of this pipeline must be served by a leader at the moment, and not by just any server.
@@ -170,7 +197,9 @@ fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<S
 /// Whether a request may be redirected to the leader, instead of being forwarded.
 fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool {
     match served_by {
-        ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny => true,
+        ServedBy::Leader | ServedBy::LeaderIfAny => true,
+        // Only a server without a replica passes these on. Their clients, such as browsers, expect no redirect.
+        ServedBy::Any => false,
         // A browser, which sends `Origin`, can't follow the redirect of a WebSocket.
         ServedBy::Connection => !headers.contains_key(ORIGIN),
         // On the routes of a pipeline's stages and consumer groups, only writes are redirected.
@@ -194,7 +223,7 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
             Some(status) => status.leader.is_some() && cluster.replicas.is_available(pipeline),
             // There is no running replica. If the pipeline is open here, it isn't replicated, so stop
             // waiting. If it isn't open, keep waiting, because another server may just have created it.
-            None => app.pipelines.get(pipeline).is_some(),
+            None => app.pipelines.get(pipeline).is_some() || cluster.elsewhere.has(pipeline),
         }
     };
     poll_until(LEADER_TIMEOUT, LEADER_POLL_INTERVAL, is_done_waiting).await;
@@ -202,13 +231,45 @@ async fn wait_for_status(app: &App, cluster: &Cluster, pipeline: &str) -> Option
 }
 
 impl Leader {
+    fn detour(self, served_by: ServedBy, method: &Method, uri: &Uri, headers: &HeaderMap) -> Detour {
+        let is_direct = served_by == ServedBy::Connection
+            && uri.query().is_some_and(|query| query.split('&').any(|it| it == "direct=true"));
+        let redirects = is_direct || self.cluster.settings.redirect == Some(true);
+        if redirects && can_redirect(served_by, is_read(served_by, method), headers) {
+            return Detour::Respond(self.redirect(uri).unwrap_or_else(IntoResponse::into_response));
+        }
+        Detour::Forward(self)
+    }
+
+    /// Finds a server with a replica, if only other servers have the pipeline.
+    pub(super) fn find_holder(app: &App, pipeline: &str, headers: &HeaderMap) -> Result<Option<Self>> {
+        let Some(cluster) = &app.cluster else { return Ok(None) };
+        let pipeline = cluster.placed_with(pipeline);
+        // A local pipeline of that name must stay within reach, so that it can be deleted.
+        if !cluster.elsewhere.has(pipeline) || app.pipelines.get(pipeline).is_some() {
+            return Ok(None);
+        }
+        match cluster.elsewhere.holder(pipeline).filter(|_| !headers.contains_key(FORWARDED_FOR)) {
+            Some(node) => Self::holder(cluster, pipeline, node).map(Some),
+            None => Err(ApiError::later(format!("`{}` has no replica of `{pipeline}`, and reaches no server that has one", cluster.node()))),
+        }
+    }
+
+    pub(super) fn holder(cluster: &Arc<Cluster>, pipeline: &str, node: String) -> Result<Self> {
+        let url = cluster.raft.url_of(&node).ok_or_else(|| ApiError::later(format!("`{node}` is down")))?;
+        let url = reachable_url(cluster, &node, &url);
+        Ok(Self { cluster: Arc::clone(cluster), pipeline: pipeline.to_owned(), node, url, is_any_holder: true })
+    }
+
     /// Finds the server to forward a request with these headers to. Returns `None` if this server leads the
     /// pipeline, or if the pipeline isn't replicated.
     pub(super) async fn find(app: &App, pipeline: &str, headers: &HeaderMap) -> Result<Option<Self>> {
         let Some(cluster) = app.cluster.as_ref().filter(|it| !it.replicas.leads(pipeline)).cloned() else {
             return Ok(None);
         };
-        let Some(status) = wait_for_status(app, &cluster, pipeline).await else { return Ok(None) };
+        let Some(status) = wait_for_status(app, &cluster, pipeline).await else {
+            return Self::find_holder(app, pipeline, headers);
+        };
         if status.role == Role::Leader {
             return Ok(None);
         }
@@ -217,12 +278,12 @@ impl Leader {
         let (Some(node), Some(url)) = (other_leader, status.url) else {
             return Err(leaderless(pipeline, status.problem));
         };
-        // Never forward a request twice. It could loop between servers that disagree about the leader.
-        if headers.contains_key(FORWARDED_FOR) {
+        // Otherwise a request could loop between servers that disagree about the leader.
+        if headers.contains_key(FORWARDED_FOR) && !headers.contains_key(MAY_FORWARD) {
             return Err(misdirected(&cluster, &node, pipeline));
         }
         let url = reachable_url(&cluster, &node, &url);
-        Ok(Some(Self { cluster, pipeline: pipeline.to_owned(), node, url }))
+        Ok(Some(Self { cluster, pipeline: pipeline.to_owned(), node, url, is_any_holder: false }))
     }
 
     /// Returns the URL of the same resource on the leader.
@@ -273,8 +334,7 @@ impl Leader {
         };
 
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
-            // A redirect means that the other server has just handed over the leadership, and runs an older
-            // version that redirects instead of forwarding.
+            // A redirect means that the other server has just handed over the leadership, and doesn't forward.
             return Err(ApiError::later(format!("`{node}` no longer leads the pipeline")));
         }
         if let Some(upgrade) = upgrade
@@ -306,6 +366,9 @@ impl Leader {
         }
         headers
             .insert(FORWARDED_FOR, HeaderValue::try_from(caller.address.to_string()).expect("it is ASCII"));
+        if self.is_any_holder {
+            headers.insert(MAY_FORWARD, HeaderValue::from_static("true"));
+        }
         *request.uri_mut() = address;
         *request.headers_mut() = headers;
         *request.version_mut() = axum::http::Version::HTTP_11;
@@ -316,6 +379,9 @@ impl Leader {
     /// `failure`. If there is a new leader by then, the error tells the client to retry at once.
     async fn wait_for_successor(&self, failure: ApiError) -> ApiError {
         let has_successor = || {
+            if self.is_any_holder {
+                return self.cluster.elsewhere.holder(&self.pipeline).is_some_and(|it| it != self.node);
+            }
             let leader = self.cluster.replicas.status(&self.pipeline).and_then(|status| status.leader);
             leader.is_some_and(|leader| leader != self.node)
                 && self.cluster.replicas.is_available(&self.pipeline)
@@ -350,6 +416,9 @@ impl Leader {
         if app.is_stopping() {
             return Some("this server stops");
         }
+        if self.is_any_holder {
+            return (!self.cluster.raft.is_connected(&self.node)).then_some("it is down");
+        }
         let leader = self.cluster.replicas.status(&self.pipeline).and_then(|status| status.leader);
         if leader.as_ref() != Some(&self.node) {
             return Some("it no longer leads the pipeline");
@@ -377,10 +446,10 @@ fn take_connection(request: &mut Request<Body>) -> Option<Connection> {
     Some(connection)
 }
 
-/// Takes the upgrade out of a request, and returns it if the request opens a WebSocket to a service.
+/// Takes the upgrade out of a request, and returns it if the request opens a WebSocket.
 fn take_upgrade(request: &mut Request<Body>) -> Option<OnUpgrade> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>()?;
-    if request.uri().path().ends_with("/connect") { Some(upgrade) } else { None }
+    Some(upgrade).filter(|_| request.method() == Method::GET)
 }
 
 /// Waits for the head of the response from the leader `node`. Fails if `give_up` completes first.

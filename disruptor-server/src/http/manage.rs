@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::State;
+use axum::http::Uri;
 use axum::http::header::LOCATION;
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::Response;
@@ -15,7 +17,8 @@ use disruptor_engine::Sequence;
 use disruptor_engine::config::{Document, Format};
 
 use super::Shared;
-use super::access::Access;
+use super::access::{Access, Caller};
+use super::forward::{self, Leader};
 use super::blocking::{blocking, wait_for_replicated_notes};
 use super::extract::{Path, Payload};
 use super::headers::media_type;
@@ -156,11 +159,22 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
 )]
 pub(super) async fn create(
     State(app): State<Shared>,
+    Extension(caller): Extension<Caller>,
     access: Access,
     headers: HeaderMap,
     Payload(body): Payload,
 ) -> Result<Response> {
     let definition = read_definition(&app, &access, (&headers, &body), None).map_err(ApiError::definition)?;
+    if let Some(cluster) = app.cluster.as_ref().filter(|_| !forward::is_forwarded(&headers))
+        && (definition.replicas.is_some() || cluster.elsewhere.has(&definition.name))
+    {
+        let list = Arc::clone(&cluster.list);
+        let wanted = definition.clone();
+        if let Some(server) = blocking(move || list.creator(&wanted)).await?? {
+            let request = forward::post(Uri::from_static("/api/v1/disruptor"), &headers, body);
+            return Leader::holder(cluster, &definition.name, server)?.forward(&app, caller, request).await;
+        }
+    }
     // Limit the concurrent creations, so that a burst of them doesn't occupy all blocking threads.
     let _permit = app.pipelines.creations.acquire().await.expect("the semaphore is never closed");
     let pipelines = Arc::clone(&app.pipelines);
@@ -207,7 +221,13 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
             by_name.insert(name.clone(), hosted.pipeline.report());
         }
     }
-    let list: Vec<_> = by_name.into_values().map(|status| outages.mark_if_unavailable(status)).collect();
+    let mut list: Vec<_> = by_name.into_values().map(|status| outages.mark_if_unavailable(status)).collect();
+    if let Some(cluster) = app.cluster.clone().filter(|it| !it.elsewhere.names().is_empty()) {
+        let mut elsewhere = blocking(move || cluster.statuses_elsewhere()).await.unwrap_or_default();
+        elsewhere.retain(|it| access.allows(&app, &it.name) && list.iter().all(|own| own.name != it.name));
+        list.extend(elsewhere);
+        list.sort_by(|one, other| one.name.cmp(&other.name));
+    }
     json(&list)
 }
 
@@ -257,6 +277,13 @@ pub(super) async fn delete(State(app): State<Shared>, Path(pipeline): Path<Strin
         // This server may have missed the pipeline's creation on another server, and a 404 would then be
         // wrong. So first apply what the cluster's list of pipelines says about this name.
         let name = pipeline.clone();
+        if cluster.elsewhere.has(&name) && app.pipelines.get(&name).is_none() {
+            if blocking(move || cluster.list.delete_orphan(&name)).await?? {
+                return Ok(StatusCode::NO_CONTENT);
+            }
+            let failure = ApiError::later("none of the pipeline's servers responds");
+            return Err(failure.help("start one, or run `disruptor cluster remove` for each"));
+        }
         blocking(move || cluster.list.catch_up(&name, "delete the pipeline")).await??;
     }
     match find(&app, &pipeline) {

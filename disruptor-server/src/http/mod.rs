@@ -50,6 +50,7 @@ mod publish;
 pub(crate) mod quick;
 mod reachability;
 mod read;
+mod rebalance;
 mod service;
 mod socket;
 mod target;
@@ -198,6 +199,8 @@ routes! {
     post "/api/v1/cluster/join" => cluster::join [Admin, Server, Any],
     post "/api/v1/cluster/leave" => cluster::leave [Admin, Server, Any],
     delete "/api/v1/cluster/members/{node}" => cluster::remove_member [Admin, Server, Any],
+    get "/api/v1/cluster/rebalance" => rebalance::plan_rebalance [Admin, Server, Any],
+    post "/api/v1/cluster/rebalance" => rebalance::rebalance [Admin, Server, Any],
     get "/api/v1/cluster/recover" => cluster::plan_recovery [Admin, Server, Any],
     post "/api/v1/cluster/recover" => cluster::recover [Admin, Server, Any],
     get "/api/v1/disruptor/{pipeline}/health" => health::pipeline_health [Read, Pipeline, Any],

@@ -36,7 +36,7 @@ pub(super) async fn unreachable_leaders(app: &App) -> Vec<Alert> {
 /// Returns the URL of each other server that leads a pipeline, by the server's name.
 fn urls_of_other_leaders(cluster: &Cluster) -> BTreeMap<String, String> {
     let mut urls = BTreeMap::new();
-    for status in cluster.replicas.statuses().into_values() {
+    for status in cluster.all_statuses().into_values() {
         if let Some(leader) = status.leader
             && leader != cluster.node()
             && let Some(url) = status.url

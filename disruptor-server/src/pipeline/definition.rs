@@ -17,6 +17,15 @@ pub(crate) fn problems(definition: &Definition) -> Vec<Problem> {
         let text = format!("`{}` can't be a pipeline's name", definition.name.escape_debug());
         problems.push(Problem::new(text).at("/name").help("use 1 to 100 ASCII letters, digits, `-` and `_`"));
     }
+    if let Some(replicas) = definition.replicas {
+        if replicas < 3 {
+            let text = format!("with {replicas} replicas, the loss of one server would stop the pipeline");
+            problems.push(Problem::new(text).at("/replicas").help("choose at least 3, or `consistency: local`"));
+        } else if definition.consistency == Some(disruptor_api::Consistency::Local) {
+            let text = "a local pipeline has no replicas";
+            problems.push(Problem::new(text).at("/replicas").help("remove `replicas`, or `consistency`"));
+        }
+    }
     if let Some(size) = definition.size
         && (!size.is_power_of_two() || size > MAX_RING_SLOTS)
     {

@@ -49,6 +49,7 @@ impl Services {
             // The pipeline holds the service's outputs. They are never replicated, because each replica of
             // the service computes the same outputs itself.
             definition.consistency = None;
+            definition.replicas = None;
         }
         Ok(definition)
     }
@@ -169,10 +170,6 @@ fn log_problems(definition: &Definition) -> Vec<Problem> {
         let place = if definition.flow.is_some() { "/flow" } else { "/stages" };
         let help = format!("add these stages to `{}`, which receives the output events", outputs_name(name));
         problems.push(Problem::new(text).at(place).help(help));
-    }
-    if definition.consistency == Some(Consistency::Async) {
-        let text = "a service answers a call only once a majority has it, so it can't be `async`";
-        problems.push(Problem::new(text).at("/consistency").help("use `quorum` for a service"));
     }
     problems
 }

@@ -56,6 +56,9 @@ pub struct ClusterSettings {
     /// Whether this server takes part in balancing, so that all servers lead about the same number of
     /// pipelines. The default is true.
     pub balance: Option<bool>,
+    /// Whether this server is at the second site. It is then a remote standby, which copies everything and
+    /// doesn't vote, until `disruptor cluster recover` continues the cluster there. The default is false.
+    pub second_site: Option<bool>,
     /// How many servers, including this one, must be up to found a new cluster. The default is all `peers`.
     /// Without `peers`, the default is 2, and all seeds must be up too.
     pub bootstrap_expect: Option<usize>,
@@ -124,6 +127,7 @@ impl ClusterSettings {
             peers: self.peers.or(other.peers),
             redirect: self.redirect.or(other.redirect),
             balance: self.balance.or(other.balance),
+            second_site: self.second_site.or(other.second_site),
             bootstrap_expect: self.bootstrap_expect.or(other.bootstrap_expect),
             ca_file: self.ca_file.or(other.ca_file),
         }
@@ -233,6 +237,7 @@ impl ClusterSettings {
         }
         raft.url = url.to_owned();
         raft.bootstrap_expect = self.bootstrap_expect;
+        raft.second_site = self.second_site == Some(true);
         raft.secrets =
             self.secrets.iter().map(|it| membership::Secret::new(it.reveal())).collect::<Result<_, _>>()?;
         Ok(raft)

@@ -36,6 +36,9 @@ pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
     /// Fails if this server may have missed a change of the pipeline before it became the leader.
     fn confirm_definition(&self, pipeline: &str) -> Result<(), String>;
 
+    /// Whether only other servers have the pipeline.
+    fn is_elsewhere(&self, pipeline: &str) -> bool;
+
     /// Like [`Inlet::publish`], for a pipeline that another server leads. The sequences may not be consecutive,
     /// and some events may be published despite an error.
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError>;

@@ -28,6 +28,7 @@ mod built {}
 #[doc = concat!("```compile_fail\n", include_str!("../services/fields.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/kept_reference.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/order.rs"), "```")]
+#[doc = concat!("```compile_fail\n", include_str!("../services/partition.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/settings.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/stages.rs"), "```")]
 #[doc = concat!("```compile_fail\n", include_str!("../services/timers.rs"), "```")]

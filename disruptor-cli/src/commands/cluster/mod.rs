@@ -1,6 +1,7 @@
 //! `disruptor cluster`: membership, and the leaders of pipelines.
 
 mod demo;
+mod rebalance;
 mod recover;
 
 use clap::Subcommand;
@@ -43,7 +44,7 @@ Run this against the server that has the pipeline. Or set `consistency` with `pi
     Replicate {
         /// The name of the pipeline
         pipeline: String,
-        /// When an event is acknowledged: once a majority of replicas has it, or once the leader has it
+        /// Both wait for a majority of the voters; `async` also expects a remote standby
         #[arg(long, default_value = "quorum", value_parser = ["quorum", "async"])]
         consistency: String,
     },
@@ -76,6 +77,7 @@ A server that still runs uses `disruptor cluster leave` instead.")]
         /// The name of the lost server
         node: String,
     },
+    Rebalance(rebalance::Rebalance),
     Recover(recover::Recover),
     Demo(demo::Demo),
 }
@@ -87,7 +89,9 @@ impl Cluster {
             Self::Members => {
                 let cluster = client()?.cluster()?;
                 cluster.problems.iter().for_each(|problem| anstream::eprintln!("{problem}"));
-                show_with_lag(shared.output, json!(cluster.members), MEMBERS)?;
+                let has_sites = cluster.members.iter().any(|it| it.remote_standby);
+                let fields = [MEMBERS, if has_sites { &["remote_standby"] } else { &[] }].concat();
+                show_with_lag(shared.output, json!(cluster.members), &fields)?;
             }
             Self::Lag { pipeline } => {
                 let mut all = client()?.cluster()?.pipelines;
@@ -115,6 +119,7 @@ impl Cluster {
                     "`{pipeline}` is now led by `{node}`, and resumes with that server's events"
                 );
             }
+            Self::Rebalance(rebalance) => rebalance.run(shared)?,
             Self::Recover(recover) => recover.run(shared)?,
             Self::Demo(demo) => demo.run()?,
             Self::Join { seed } => {

@@ -75,9 +75,10 @@ pub(crate) fn best<'a>(key: &Key, all: &'a [Standing]) -> Option<&'a Standing> {
     let candidates = || all.iter().filter(|it| is_of_latest_generation(it, all));
     let committed = candidates().map(|it| it.committed).max()?;
     // A replica without a log may have more committed events than any log, so those come first. Next, as in
-    // an election, the log with the later last entry wins, even over a longer one.
+    // an election, the log with the later last entry wins, even over a longer one. A remote standby is
+    // chosen only if it has more.
     candidates().max_by_key(|it| {
-        (it.end >= committed, it.last, it.past, it.end, it.history.is_some(), tie_breaker(it))
+        (it.end >= committed, it.last, it.past, it.end, it.history.is_some(), it.is_voter, tie_breaker(it))
     })
 }
 

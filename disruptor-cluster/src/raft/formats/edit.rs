@@ -25,6 +25,10 @@ pub(crate) enum Edit {
         group: Key,
         founding: Founding,
     },
+    RemoteStandby {
+        node: String,
+        is_standby: bool,
+    },
 }
 
 /// How a group begins.

@@ -182,6 +182,23 @@ impl Cluster {
         self.block_on(self.node.delete_listing(name, id)).map_err(unavailable("delete the pipeline"))
     }
 
+    /// Whether the voters are at another site than this node, which then only copies.
+    #[must_use]
+    pub fn is_remote_standby(&self) -> bool {
+        self.node.is_remote_standby()
+    }
+
+    /// Records in the list whether a node is a remote standby.
+    pub fn set_remote_standby(&self, node: &str, is_standby: bool) -> Result<(), Error> {
+        self.block_on(self.node.set_remote_standby(node, is_standby)).map_err(unavailable("record the server's site"))
+    }
+
+    /// Returns the [URL](RaftSettings::url) of a connected node.
+    #[must_use]
+    pub fn url_of(&self, node: &str) -> Option<String> {
+        Some(self.node.endpoint.peers.connected_by_name(node)?.url.clone())
+    }
+
     /// Returns how many edits this node's replica of the list has, as soon as that is more than `seen`, or
     /// after `limit`.
     pub fn wait_for_list(&self, seen: Sequence, limit: Duration) -> Sequence {

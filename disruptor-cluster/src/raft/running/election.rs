@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::node::Node;
 use super::replica::{Following, Replica, SUPERSEDED};
 use crate::raft::decisions::election::{Step, decide};
-use crate::raft::formats::types::Ballot;
+use crate::raft::formats::types::{Ballot, Key};
 
 const SEARCH_DELAY: Duration = Duration::from_millis(5);
 const MAX_SEARCH_DELAY: Duration = Duration::from_secs(1);
@@ -87,7 +87,16 @@ impl Replica {
                 node.returning_leaders.awaited(&self.endpoint, &self.key).filter(|it| it.term >= vote.term);
             let returns = returning.is_some_and(|it| it.disk == own.member.disk);
             let may_preempt = returns || electable_since.elapsed() >= lease + election_time;
-            let step = decide(&self.key, &own, &members, &others, node.cluster_id(), may_preempt);
+            let mut step = decide(&self.key, &own, &members, &others, node.cluster_id(), may_preempt);
+            let mut fence = None;
+            if matches!(step, Step::Follow(_)) && self.key == Key::LIST {
+                node.allow_elections();
+            } else if matches!(step, Step::Stand | Step::Wait)
+                && let Err(reason) = Box::pin(node.check_may_elect(&self.key, &others)).await
+            {
+                step = Step::Wait;
+                fence = Some(reason.to_string());
+            }
             tracing::debug!(node = own.member.name, group = self.key.name, ?step, "no leader is known");
             let reason = match step {
                 // `decide` never lets it stand, either.
@@ -111,7 +120,7 @@ impl Replica {
                     electable_since = Instant::now();
                     Some(self.describe_unavailability(&members, &others))
                 }
-                Step::Stand | Step::Wait => None,
+                Step::Stand | Step::Wait => fence,
             };
             self.set_following(Following::Nobody { reason });
             // Another candidate may need this replica's vote. After a new vote, the lease is a new leader's.

@@ -40,8 +40,16 @@ impl Replica {
         let is_list = self.key == Key::LIST;
         let mut awaited = BTreeSet::from_iter(settings.peers.keys().cloned());
         let mut expected = settings.expected_nodes();
+        if node.is_remote_standby() {
+            let reason = "it is at the second site, so it waits for the servers of the first".to_owned();
+            return if is_list { Err(io::Error::other(self.endpoint.with_causes(reason))) } else { Ok(()) };
+        }
+        // A remote standby may have to respond, but it never becomes a voter.
+        let is_near = |it: &Standing| it.replica == self.id || self.endpoint.is_at_own_site(it.member.disk);
+        let mut connected = self.endpoint.peers.all().iter().filter(|it| it.is_second_site == settings.second_site).count() + 1;
         let (all_nodes, min_founders) = if is_list {
-            let founders = self.keep_founders_of_list(&mut all).await?;
+            let named = self.keep_founders_of_list(&mut all).await?;
+            let founders = named.saturating_sub(all.extract_if(.., |it| !is_near(it)).count()).max(1);
             if founders == 1 && self.turns.started.elapsed() < DIAL_TIME {
                 tokio::time::sleep_until(self.turns.started + DIAL_TIME).await;
                 self.survey_request.notify_one();
@@ -59,10 +67,20 @@ impl Replica {
                 expected = expected.max(voters.len());
                 awaited.extend(voters);
             }
-            let voters = node.replica(&Key::LIST)?.members().voting().count();
-            (voters, voters / 2 + 1)
+            all.retain(|it| is_near(it) || it.has_contents());
+            let servers = node.list.copy().list.get(&self.key.name).map(|it| it.servers.clone()).unwrap_or_default();
+            if servers.is_empty() {
+                let voters = node.replica(&Key::LIST)?.members().voting().count();
+                (voters, voters / 2 + 1)
+            } else {
+                // A server from which the pipeline has moved doesn't stand in for one of its own.
+                let former = all.iter().filter(|it| !servers.contains(&it.member.name)).count();
+                let counts = (servers.len() + former, servers.len() / 2 + 1 + former);
+                connected = connected.min(counts.0);
+                awaited = servers;
+                counts
+            }
         };
-        let connected = self.endpoint.peers.all().len() + 1;
         let expects_events = self.expects_events;
         let census = Census { all_nodes, min_founders, connected, expected, expects_events, waited };
         let founders = match decide(&self.key, &all, census) {

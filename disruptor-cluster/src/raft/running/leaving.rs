@@ -67,6 +67,9 @@ impl Node {
 
     /// Fails if this node is still joining, or if a group would have no majority without it.
     pub(crate) async fn check_leave(&self) -> io::Result<()> {
+        if self.is_remote_standby() {
+            return Ok(());
+        }
         // Leaving removes only the current replica. Once a predecessor has lost its vote in the list, each
         // pipeline follows. A node without a site of the list has left already.
         let joining = async {

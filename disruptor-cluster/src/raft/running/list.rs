@@ -49,6 +49,7 @@ impl Applied {
             }
             Edit::Put { .. } => {}
             Edit::Delete { name, id } => list.delete(name, id, self.next as u64),
+            Edit::RemoteStandby { node, is_standby } => list.set_remote_standby(node, is_standby),
             Edit::Found { group, founding } => _ = self.foundings.entry(group).or_insert(founding),
         }
     }

@@ -56,7 +56,7 @@ impl Node {
         self.replica(&Key::LIST).map_or(0, |it| *it.machine.applied_end.borrow())
     }
 
-    async fn update_list(&self) -> io::Result<bool> {
+    pub(super) async fn update_list(&self) -> io::Result<bool> {
         let list = Arc::clone(&self.list);
         self.endpoint.world.unblock(move || list.update()).await
     }
@@ -90,6 +90,10 @@ impl Node {
         self.edit_and_read(&Edit::Delete { name: name.to_owned(), id }, |_| ()).await
     }
 
+    pub(super) async fn set_remote_standby(&self, node: &str, is_standby: bool) -> io::Result<()> {
+        self.edit_and_read(&Edit::RemoteStandby { node: node.to_owned(), is_standby }, |_| ()).await
+    }
+
     pub(crate) async fn founding(&self, group: &Key) -> io::Result<Option<Founding>> {
         self.call_and_read(|| Call::ReadIndex, |copy| copy.foundings.get(group).cloned()).await
     }
@@ -117,12 +121,17 @@ impl Node {
         lock(&self.sites).keys().filter(|key| !list.is_deleted(&key.name, key.id)).cloned().collect()
     }
 
-    /// Asks the list's leader to remove the voter with this name. Returns false if there is no such voter.
+    /// Asks the list's leader to remove the voter or the remote standby with this name. Returns false if
+    /// there is none.
     pub(crate) async fn remove_voter(&self, name: &str) -> io::Result<bool> {
         // The read brings the voters up to date.
-        self.read_list().await?;
+        let is_standby = self.read_list().await?.remote_standbys().contains(name);
         if !self.replica(&Key::LIST)?.members().voting().any(|(_, voter)| voter.name == name) {
-            return Ok(false);
+            if is_standby {
+                self.endpoint.check_is_gone(name)?;
+                self.set_remote_standby(name, false).await?;
+            }
+            return Ok(is_standby);
         }
         self.call_leader(&Key::LIST, || Call::Remove(name.to_owned())).await.map(|_| true)
     }

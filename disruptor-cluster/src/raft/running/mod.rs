@@ -41,6 +41,7 @@ mod replica;
 mod respond;
 mod returns;
 mod rivals;
+mod sites;
 mod start;
 mod turns;
 mod upkeep;

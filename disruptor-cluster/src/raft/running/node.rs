@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, Weak};
 
 use disruptor_engine::lock;
@@ -34,6 +35,8 @@ pub(crate) struct Node {
     pub(crate) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
     pub(super) list: Arc<ListHost>,
     pub(crate) responder: Mutex<Option<Responder>>,
+    /// Set once this node knows that the other site hasn't taken over.
+    pub(super) may_elect: AtomicBool,
 }
 
 /// The replicas that are open.
@@ -98,6 +101,7 @@ impl Node {
             sites: Mutex::default(),
             list: Arc::default(),
             responder: Mutex::default(),
+            may_elect: AtomicBool::new(false),
         })
     }
 

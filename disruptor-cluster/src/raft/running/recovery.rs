@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use disruptor_engine::{Sequence, lock};
 use futures_util::future::{join_all, try_join_all};
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::node::Node;
@@ -40,7 +41,7 @@ const LEADING_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A stream that [`Cluster::recover`](crate::Cluster::recover) has continued.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Recovered {
     /// The stream's name, which is empty for the list of pipelines.
@@ -52,7 +53,7 @@ pub struct Recovered {
 }
 
 /// What [`Cluster::recover_without`](crate::Cluster::recover_without) would do now.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct RecoveryPlan {
     /// The nodes that count as lost. Events that only they have would be dropped.
@@ -65,7 +66,7 @@ pub struct RecoveryPlan {
 }
 
 /// A surviving replica of a stream that has no leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Survivor {
     /// The stream's name, which is empty for the list of pipelines.
@@ -306,13 +307,19 @@ impl<'a> Recovery<'a> {
         Ok(groups)
     }
 
+    /// Returns the nodes on which this node's copy of the list places a pipeline, unless it is on all.
+    fn servers_of(&self, key: &Key) -> Option<BTreeSet<String>> {
+        Some(self.node.list.copy().list.get(&key.name)?.servers.clone()).filter(|it| !it.is_empty())
+    }
+
     /// Returns a node that isn't among `all`, although it is this one, is one of `holders`, or may be a member.
     /// Its replica can still open: it may not have started yet, or start empty once the list has a leader.
     fn find_closed(&self, key: &Key, all: &[Standing], holders: &[&String]) -> Option<&String> {
         let members = self.node.replica(key).map(|it| it.members().all).unwrap_or_default();
+        let servers = self.servers_of(key);
         let may_be_member = |name: &str| {
             let peer = self.node.endpoint.peers.connected_by_name(name);
-            members.is_empty()
+            members.is_empty() && servers.as_ref().is_none_or(|it| it.contains(name))
                 || peer.is_none_or(|peer| members.values().any(|it| it.is_same_server(&peer.member)))
         };
         let awaited = self.survivors.iter().filter(|name| holders.contains(name) || may_be_member(name));
@@ -345,6 +352,7 @@ impl<'a> Recovery<'a> {
     /// once they have had time for an election.
     async fn open_all(&self, key: &Key) -> io::Result<Vec<Standing>> {
         self.node.site(key)?.allow_dropping_damage();
+        self.node.allow_elections();
         let accepted = self.ask_all(&Request::GiveUp(key.clone())).await?;
         let holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
         let obstacle = |all: &[Standing]| {
@@ -402,6 +410,10 @@ impl<'a> Recovery<'a> {
         // so that many damaged replicas don't add up to a long wait.
         let deadline = Instant::now() + ELECTION_TIME;
         for key in &self.surviving_groups().await? {
+            if self.node.site(key).is_err() && self.servers_of(key).is_some_and(|it| !it.contains(self.own_name)) {
+                // Its own servers plan its recovery.
+                continue;
+            }
             let is_complete = |all: &[Standing]| self.find_closed(key, all, &[]).is_none();
             let is_served = |all: &[Standing]| self.node.is_served(key, all);
             let mut all = self.survey_until(key, deadline, |all| is_served(all) || is_complete(all)).await?;

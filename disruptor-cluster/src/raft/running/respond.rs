@@ -54,6 +54,7 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
             Err(error) => refusal(error),
         },
         Request::GiveUp(key) => node.site(&key).map_or_else(refusal, |site| {
+            node.allow_elections();
             site.allow_dropping_damage();
             Reply::Done
         }),

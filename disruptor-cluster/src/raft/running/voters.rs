@@ -61,10 +61,18 @@ impl Replica {
             let goal = last_committed.take().unwrap_or(committed).max(1);
             let own = Present { member: self.endpoint.member(), may_vote: true, leaves: false };
             let mut present = BTreeMap::from([(self.id, own)]);
+            let mut awaits_vote = false;
             for (id, Watcher { member, report, .. }) in
                 watchers.borrow_and_update().iter().filter(|(_, it)| it.is_present())
             {
-                let may_vote = report.is_complete
+                // The list's voters decide the site of the pipelines' voters.
+                let is_remote = match list {
+                    Some(list) => !list.has_voter_on(member) && node.list.copy().list.remote_standbys().contains(&member.name),
+                    None => is_list && !self.endpoint.is_at_own_site(member.disk),
+                };
+                awaits_vote |= !is_remote && !report.leaves && !members.is_voter(*id);
+                let may_vote = !is_remote
+                    && report.is_complete
                     && log_ends.get(id).is_some_and(|end| *end >= goal)
                     && (is_list || list.is_some_and(|it| it.has_voter_on(member)));
                 present.insert(*id, Present { member: member.clone(), may_vote, leaves: report.leaves });
@@ -81,13 +89,14 @@ impl Replica {
                 if Box::pin(self.raft.change_membership(change, KEEPS_REMOVED_AS_LEARNERS)).await.is_err() {
                     sleep(LEARNER_INTERVAL).await;
                 }
-            } else if present.iter().any(|(id, it)| !it.leaves && !members.is_voter(*id)) {
+            } else if awaits_vote {
                 last_committed = Some(committed);
                 sleep(LEARNER_INTERVAL).await;
             } else {
                 // Nothing signals the moment at which an absent member counts as gone.
-                let is_any_absent = members.all.keys().any(|id| absence(id).is_some());
-                let pause = if is_any_absent {
+                // Nor that at which a recovery turns a remote standby into a voter.
+                let may_change = members.all.keys().any(|id| absence(id).is_some() || !members.is_voter(*id));
+                let pause = if may_change {
                     ABSENCE_INTERVAL.max(self.turns.idle_interval())
                 } else {
                     Duration::MAX
@@ -162,9 +171,7 @@ impl Replica {
     /// that server is this one, or is connected. Repeating the call is harmless. The reply has the list's
     /// committed sequence.
     pub(crate) async fn remove_voter(&self, name: &str) -> io::Result<Reply> {
-        if name == self.endpoint.settings.node || self.endpoint.peers.connected_by_name(name).is_some() {
-            return Err(io::Error::other("it is running, so run `disruptor cluster leave` against it"));
-        }
+        self.endpoint.check_is_gone(name)?;
         let members = self.members();
         let ids = members.voting().filter(|(_, voter)| voter.name == name).map(|(id, _)| id).collect();
         let removing =

@@ -106,7 +106,8 @@ struct Flight {
 /// hears of commits. It then syncs and replies once for several batches. If another replica stalls, a commit
 /// waits for up to that delay, after which this follower is needed, and stops trailing.
 struct Trailing<'a> {
-    _permit: SemaphorePermit<'a>,
+    /// A remote standby needs none, because no commit ever waits for it.
+    _permit: Option<SemaphorePermit<'a>>,
     /// It gets no entries before this time.
     paused_until: Option<Instant>,
 }
@@ -285,6 +286,10 @@ impl<S> Appends<'_, S> {
     /// larger requests. That saves work if the leader has few cores.
     fn decide_trailing(&mut self, last_acknowledged: Option<Id>) {
         let Network { endpoint, log, trailing_permit, .. } = &self.client.network;
+        if !endpoint.is_at_own_site(self.client.disk) {
+            self.trailing.get_or_insert(Trailing { _permit: None, paused_until: None });
+            return;
+        }
         // A follower may trail only if the leader can commit without it. If the acknowledged entry is
         // committed already, the other replicas have formed a majority without this follower.
         let may_trail = endpoint.has_few_cores && last_acknowledged <= log.state().committed;
@@ -295,7 +300,7 @@ impl<S> Appends<'_, S> {
         // All followers share one permit, so that only one of them trails. If this follower holds the permit
         // already, `try_acquire` fails, and `self.trailing` stays as it is.
         if let Ok(permit) = trailing_permit.try_acquire() {
-            self.trailing = Some(Trailing { _permit: permit, paused_until: None });
+            self.trailing = Some(Trailing { _permit: Some(permit), paused_until: None });
         }
     }
 

@@ -111,6 +111,7 @@ impl Endpoint {
         let peer = Peer {
             member: greeting.member(),
             url: greeting.url.clone(),
+            is_second_site: greeting.is_second_site,
             link: Arc::clone(&link),
             address: address.to_owned(),
             bulk: Default::default(),
@@ -143,6 +144,7 @@ impl Endpoint {
             cluster: self.settings.cluster.clone(),
             name: self.settings.node.clone(),
             url: self.settings.url.clone(),
+            is_second_site: self.settings.second_site,
             address: self.address.clone(),
             lineage: self.identity.lineage(),
             known,

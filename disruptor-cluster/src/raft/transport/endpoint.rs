@@ -42,6 +42,19 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Whether the node with this disk is connected, and at the same site as this one.
+    pub(crate) fn is_at_own_site(&self, disk: DiskId) -> bool {
+        self.peers.connected_by_disk(disk).is_ok_and(|peer| peer.is_second_site == self.settings.second_site)
+    }
+
+    /// Fails if the node with this name is this one, or is connected.
+    pub(crate) fn check_is_gone(&self, name: &str) -> io::Result<()> {
+        if name == self.settings.node || self.peers.connected_by_name(name).is_some() {
+            return Err(io::Error::other("it is running, so run `disruptor cluster leave` against it"));
+        }
+        Ok(())
+    }
+
     /// Opens and locks the node's directory.
     pub(crate) fn open(
         settings: RaftSettings,

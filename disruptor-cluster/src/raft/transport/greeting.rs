@@ -21,6 +21,7 @@ pub(crate) struct Greeting {
     pub(crate) cluster: String,
     pub(crate) name: String,
     pub(crate) url: String,
+    pub(crate) is_second_site: bool,
     pub(crate) address: String,
     /// The id of the sender's disk, with a record of its recent boots.
     pub(crate) lineage: Lineage,

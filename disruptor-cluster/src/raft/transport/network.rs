@@ -77,7 +77,7 @@ pub(crate) struct Client {
     pub(super) network: Network,
     target: ReplicaId,
     /// The id of the target node's data directory, which identifies that node among the peers.
-    disk: DiskId,
+    pub(super) disk: DiskId,
     backoff: Backoff,
 }
 

@@ -15,6 +15,7 @@ use crate::raft::formats::types::{DiskId, Member};
 pub(crate) struct Peer {
     pub(crate) member: Member,
     pub(crate) url: String,
+    pub(crate) is_second_site: bool,
     pub(crate) link: Arc<Link>,
     pub(crate) address: String,
     /// The connection for snapshots, which would delay commits.

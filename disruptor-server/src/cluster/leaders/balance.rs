@@ -15,7 +15,7 @@ const MIN_BACKOFF: Duration = Duration::from_secs(60);
 const MAX_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// The pipelines that a server would hand over or could take over, each with the epoch of its leader.
-pub(super) type Movable = BTreeMap<String, u64>;
+pub(in crate::cluster) type Movable = BTreeMap<String, u64>;
 
 /// A time in which a pipeline has been healthy under one leader.
 #[derive(Clone, Copy)]
@@ -93,16 +93,16 @@ impl Balancing {
 
 /// A pipeline that a server leads.
 #[derive(Clone, Debug)]
-pub(super) struct Leadership<'a> {
-    pub(super) name: &'a str,
-    pub(super) leader: &'a str,
+pub(in crate::cluster) struct Leadership<'a> {
+    pub(in crate::cluster) name: &'a str,
+    pub(in crate::cluster) leader: &'a str,
     pub(super) epoch: u64,
     /// The servers that could take over the pipeline.
     successors: Vec<&'a str>,
 }
 
 impl<'a> Leadership<'a> {
-    pub(super) fn of(
+    pub(in crate::cluster) fn of(
         name: &'a str,
         status: &'a Status,
         movable: &'a BTreeMap<String, Movable>,
@@ -125,13 +125,13 @@ pub(super) fn count_leaders<'a>(leaders: impl Iterator<Item = &'a str>) -> BTree
 }
 
 /// A change of leader in the plan.
-pub(super) struct Move<'a> {
-    pub(super) leadership: Leadership<'a>,
-    pub(super) to: &'a str,
+pub(in crate::cluster) struct Move<'a> {
+    pub(in crate::cluster) leadership: Leadership<'a>,
+    pub(in crate::cluster) to: &'a str,
 }
 
 /// Returns the moves that balance the servers. All servers plan the same ones.
-pub(super) fn plan<'a>(leaderships: &[Leadership<'a>]) -> Vec<Move<'a>> {
+pub(in crate::cluster) fn plan<'a>(leaderships: &[Leadership<'a>]) -> Vec<Move<'a>> {
     let mut counts = count_leaders(leaderships.iter().map(|it| it.leader));
     let mut unmoved: Vec<_> = leaderships.iter().collect();
     let mut moves = Vec::new();

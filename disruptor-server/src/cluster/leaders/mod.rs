@@ -10,14 +10,15 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_cluster::replication::{Replication, Role};
+use disruptor_cluster::replication::{Replication, Role, Status};
 use disruptor_cluster::{Error, Resolution};
 
 use super::requests::Request;
 use super::{INTERVAL, POLL_INTERVAL, Raft, Replicas};
 use crate::pipelines::Pipelines;
 use crate::util::{lock, log};
-use balance::{Balancing, Leadership, MIN_STABLE_TIME, Movable, Move, count_leaders, plan};
+use balance::{Balancing, MIN_STABLE_TIME, Move, count_leaders};
+pub(super) use balance::{Leadership, Movable, plan};
 
 /// The interval between plans, which is also how long a leader expects its offer to be taken.
 const ROUND_INTERVAL: Duration = Duration::from_secs(3);
@@ -87,6 +88,20 @@ impl Leaders {
         }
     }
 
+    pub(super) fn may_balance(&self) -> bool {
+        self.may_balance && !self.raft.is_remote_standby()
+    }
+
+    /// Makes this server the leader, for `cluster rebalance`.
+    pub(super) fn take(&self, name: &str, limit: Duration) -> Result<(), String> {
+        let deadline = Instant::now() + limit;
+        self.replicas.with(name, |replication| replication.ask_to_lead(limit)).ok_or("it has no replica")?;
+        while !self.replicas.leads(name) && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+        }
+        self.replicas.status(name).unwrap_or_default().promoted(limit).map_err(|error| error.to_string())
+    }
+
     /// Like [`promote`](Self::promote), and makes the other replicas move conflicting events aside.
     pub(crate) fn resolve(&self, name: &str, limit: Duration) -> Option<Result<(), Error>> {
         let refuse = |reason| Some(Err(Error::Unavailable { action: "resolve the pipeline", reason }));
@@ -130,11 +145,11 @@ impl Leaders {
     }
 
     /// Tracks the replicas, and asks for this server's share of the leaderships once a plan is due.
-    pub(super) fn balance(&self) {
+    /// `statuses` has all of the cluster's pipelines.
+    pub(super) fn balance(&self, statuses: &BTreeMap<String, Status>) {
         let now = Instant::now();
-        let statuses = self.replicas.statuses();
         lock(&self.tracked).retain(|name, _| self.replicas.has(name));
-        for (name, status) in &statuses {
+        for (name, status) in statuses.iter().filter(|(name, _)| self.replicas.has(name)) {
             self.track(name, |it| {
                 it.note_status(status, now);
                 // A promotion ends once another server leads. One that is in progress sets it again.
@@ -148,7 +163,7 @@ impl Leaders {
         if servers != round.0 {
             *round = (servers, now + MIN_STABLE_TIME);
         }
-        if now < round.1 {
+        if now < round.1 || !self.may_balance() {
             return;
         }
         round.1 = now + ROUND_INTERVAL;
@@ -156,7 +171,10 @@ impl Leaders {
         let own = self.raft.name();
         let counts = count_leaders(statuses.values().filter_map(|status| status.leader.as_deref()));
         let own_count = counts.get(own).copied().unwrap_or(0);
-        if counts.values().all(|count| *count <= own_count + 1) {
+        let could_take = |(name, status): (&String, &Status)| {
+            self.replicas.has(name) && status.leader.as_deref().is_some_and(|it| counts[it] > own_count + 1)
+        };
+        if !statuses.iter().any(could_take) {
             return;
         }
         let mut movable = Request::Movable.ask_all(&self.raft, ROUND_INTERVAL / 3);
@@ -190,8 +208,9 @@ impl Leaders {
     fn movable(&self, role: Role) -> Movable {
         let now = Instant::now();
         let mut movable = Movable::new();
+        let may_balance = self.may_balance();
         for (name, it) in lock(&self.tracked).iter_mut() {
-            if self.may_balance
+            if may_balance
                 && !self.replicas.is_promoted(name)
                 && self.replicas.with(name, Replication::role) == Some(role)
                 && let Some(epoch) = it.movable_epoch(role, now)

@@ -32,7 +32,9 @@ impl ListClient {
         if let Some(problem) = clocks.problem() {
             return Err(later(format!("this server may not lead: {problem}")));
         }
-        if self.replicas.listing(name).as_ref() != Some(&own) {
+        // A move changes only the servers, and doesn't concern the log.
+        let is_own = |it: &Listing| (it.id, it.version, &it.definition) == (own.id, own.version, &own.definition);
+        if !self.replicas.listing(name).is_some_and(|it| is_own(&it)) {
             return Err(deposed());
         }
         let stream = hosted.pipeline.stream();
@@ -41,15 +43,13 @@ impl ListClient {
         // A restored stream has the note of the pipeline that was backed up.
         let logged =
             note.and_then(|it| serde_json::from_slice::<Listing>(&it).ok()).filter(|it| it.id == own.id);
-        if logged.as_ref() != Some(&own) {
+        if !logged.as_ref().is_some_and(is_own) {
             let behind = || later("this server hasn't applied the latest change of the pipeline yet");
             let list = self.raft.list(READ)?;
-            if list.get(name) != Some(&own) {
-                return Err(behind());
-            }
+            let listed = list.get(name).filter(|it| is_own(it)).ok_or_else(behind)?;
             if let Some(logged) = logged.filter(|it| it.version > own.version) {
                 // A recovery of the list has dropped this edit.
-                self.raft.put_listing(name, &logged, &list)?;
+                self.raft.put_listing(name, &Listing { servers: listed.servers.clone(), ..logged }, &list)?;
                 return Err(behind());
             }
             // The first definition needs no note, because there is no older one.

@@ -5,19 +5,21 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{Definition, Problem};
+use disruptor_api::{Definition, Problem, build};
 use disruptor_cluster::replication::Status;
 use disruptor_cluster::{List, Listing};
 use serde::{Deserialize, Serialize};
 
-use super::{ListClient, READ, later};
+use super::{DELETION, ListClient, READ, later};
+use crate::stages::check_together;
+use crate::cluster::placement::{servers_after_change, servers_of_new};
 use crate::cluster::record::{Record, definition_of, is_local, remove_replication_files};
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
 use crate::cluster::requests::Request;
 use crate::cluster::service::remove_progress_notes;
 use crate::cluster::{log_stays_local, one_line};
 use crate::inputs::copy_positions_to_notes;
-use crate::pipeline::{Pipeline, restore_mark};
+use crate::pipeline::{Pipeline, restore_mark, targets};
 use crate::pipelines::{Created, Hosted, Instance, Original, Refusal, Replicated, Result};
 
 /// How long a request waits for the voters of a new pipeline.
@@ -114,7 +116,8 @@ impl Replicated for ListClient {
                 {
                     return Err(Refusal::Outdated);
                 }
-                let changed = Listing { definition: text.clone(), version: listed.version + 1, ..*listed };
+                let changed = Listing {
+ definition: text.clone(), version: listed.version + 1, servers: servers_after_change(listed, definition.replicas), ..*listed };
                 if listed.definition == text || self.raft.put_listing(name, &changed, &list)? {
                     break;
                 }
@@ -172,7 +175,7 @@ impl Replicated for ListClient {
         let voters = self.replicas.details(name).map_or(0, |it| it.voters.len());
         let mut silent = self.replicas.other_voters(name);
         self.raft.delete_listing(name, id)?;
-        self.replicas.remove(name)?;
+        self.replicas.remove(name, DELETION)?;
         drop(one_at_a_time);
         let obeyed = self.announce(name);
         silent.retain(|voter| obeyed.get(voter).is_none_or(Result::is_err));
@@ -193,7 +196,49 @@ impl ListClient {
     /// Returns the text that the list stores: JSON, with the secrets unmasked.
     fn validate(&self, definition: &Definition) -> Result<String> {
         Pipeline::validate(definition, &self.pipelines.kinds())?;
+        self.check_cycles(definition)?;
         crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
+    }
+
+    /// A cycle of routes can lead through pipelines that this server doesn't have.
+    fn check_cycles(&self, definition: &Definition) -> Result {
+        if targets(definition).is_empty() || self.elsewhere.names().is_empty() {
+            return Ok(());
+        }
+        let list = self.elsewhere.list();
+        let others = list.iter().filter(|(name, _)| **name != definition.name);
+        let mut all = vec![definition.clone()];
+        all.extend(others.filter_map(|(_, listing)| definition_of(&listing.definition).ok()));
+        match check_together(&all).into_iter().find(|(index, _)| *index == 0) {
+            // The problem's own text names pipelines that the caller's token may not cover.
+            Some((_, problem)) => Err(vec![build!(Problem { text: "the pipelines would form a cycle".to_owned(), ..problem })].into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns another server that should get the request to create this pipeline, because it has a replica,
+    /// or will get one.
+    pub(crate) fn creator(&self, definition: &Definition) -> Result<Option<String>> {
+        let name = &definition.name;
+        let list = self.raft.list("create the pipeline")?;
+        self.elsewhere.set_list(&list);
+        if list.get(name).is_some() {
+            return Ok(self.elsewhere.holder(name).filter(|_| self.elsewhere.has(name)));
+        }
+        let servers = servers_of_new(&self.raft, &list, definition.replicas, None);
+        Ok(servers.first().filter(|_| !servers.contains(self.raft.name()) && !self.has_local(name)).cloned())
+    }
+
+    /// Deletes a pipeline of which no server with a replica is left.
+    pub(crate) fn delete_orphan(&self, name: &str) -> Result<bool> {
+        let list = self.raft.list("delete the pipeline")?;
+        let voters = self.raft.list_details().map(|it| it.voters).unwrap_or_default();
+        let is_orphan = |it: &&Listing| !voters.is_empty() && !voters.iter().any(|server| it.is_on(server));
+        let Some(listing) = list.get(name).filter(is_orphan) else { return Ok(false) };
+        self.raft.delete_listing(name, listing.id)?;
+        self.apply_change(name)?;
+        self.announce(name);
+        Ok(true)
     }
 
     /// Adds `new` to the list, unless its name is taken, and returns the listing that has the name afterwards.
@@ -209,7 +254,10 @@ impl ListClient {
             // The peer may just have created the pipeline.
             if checked.is_ok() || self.raft.list(READ)?.get(name).is_none() {
                 checked?;
-                self.raft.put_listing(name, new, &list)?;
+                // An operator's request needs a replica here for its response.
+                let holder = (creator == Creator::Operator).then(|| self.raft.name());
+                let servers = servers_of_new(&self.raft, &list, definition.replicas, holder);
+                self.raft.put_listing(name, &Listing { servers, ..new.clone() }, &list)?;
             }
         }
     }
@@ -260,6 +308,10 @@ impl ListClient {
     /// The record is the point of no return: after a crash, a replica that the list lacks is imported like any
     /// other. The other servers wait for an imported pipeline's data, and so this one founds its group.
     fn convert(&self, name: &str, text: String, limit: Duration) -> Result {
+        if self.raft.is_remote_standby() {
+            let problem = Problem::new("this server is a remote standby, so no pipeline can begin here");
+            return Err(Refusal::Wrong(vec![problem.help("send the request to a server of the other site")]));
+        }
         let list = self.list_without(name)?;
         let directory = self.pipelines.directory().join(name);
         let cannot_write = |error| Refusal::cannot_write_to(&directory, &error);
@@ -277,7 +329,9 @@ impl ListClient {
             drop(self.pipelines.reopen_local(&definition));
             return Err(cannot_write(error));
         }
-        let record = Record::new(Listing { is_imported: true, ..Listing::new(text) });
+        let replicas = definition_of(&text).ok().and_then(|it| it.replicas);
+        let servers = servers_of_new(&self.raft, &list, replicas, Some(self.raft.name()));
+        let record = Record::new(Listing { is_imported: true, servers, ..Listing::new(text) });
         self.replicas.add(name, record.clone());
         let refusal = match record.write(&directory) {
             Err(error) => Some(cannot_write(error)),

@@ -6,6 +6,7 @@
 
 mod confirm;
 mod edits;
+mod release;
 mod step;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,9 +20,10 @@ use disruptor_engine::replica::Mirror;
 use disruptor_engine::{Sequence, files};
 
 use super::record::{DELETED, definition_of};
-use super::{INTERVAL, POLL_INTERVAL, Raft, Replicas, one_line};
+use super::{Elsewhere, INTERVAL, POLL_INTERVAL, Raft, Replicas, one_line};
 use crate::pipelines::{Pipelines, Refusal, Result, is_unfinished_restore};
 use crate::util::{ignore_not_found, lock, log};
+pub(super) use release::has_own_files;
 use step::Step;
 
 /// How long a starting server may take to reach the list.
@@ -30,12 +32,15 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a deletion waits for another change, before it responds without having removed the files.
 const REMOVAL_PATIENCE: Duration = Duration::from_secs(2);
 
+const DELETION: &str = "it was deleted";
+
 const READ: &str = "read the list of pipelines";
 
 pub(crate) struct ListClient {
     raft: Arc<Raft>,
     pipelines: Arc<Pipelines>,
     replicas: Arc<Replicas>,
+    elsewhere: Arc<Elsewhere>,
     /// No other lock is taken while this one is held.
     state: Mutex<State>,
 }
@@ -64,11 +69,12 @@ fn later(text: impl Into<String>) -> Refusal {
 }
 
 impl ListClient {
-    pub(super) fn new(raft: &Arc<Raft>, pipelines: &Arc<Pipelines>, replicas: &Arc<Replicas>) -> Self {
+    pub(super) fn new(raft: &Arc<Raft>, pipelines: &Arc<Pipelines>, replicas: &Arc<Replicas>, elsewhere: &Arc<Elsewhere>) -> Self {
         Self {
             raft: raft.clone(),
             pipelines: pipelines.clone(),
             replicas: replicas.clone(),
+            elsewhere: elsewhere.clone(),
             state: Mutex::default(),
         }
     }
@@ -112,7 +118,7 @@ impl ListClient {
     /// Obeys the list, and declares the configured pipelines. A failure of one pipeline holds up no other.
     pub(super) fn run_round(&self) {
         self.replicas.save_all();
-        let mut result = self.obey_all();
+        let mut result = self.obey_all().and_then(|()| self.register_site());
         if result.is_ok() || self.raft.list(READ).is_ok() {
             let pending = lock(&self.state).pending.clone();
             for definition in pending {
@@ -155,6 +161,7 @@ impl ListClient {
     pub(super) fn obey_all(&self) -> Result {
         self.import_deletions()?;
         let list = self.raft.list(READ)?;
+        self.elsewhere.set_list(&list);
         let mut result = Ok(());
         let mut failed = BTreeSet::new();
         for name in self.all_names(&list) {
@@ -162,14 +169,17 @@ impl ListClient {
             if self.has_namesake(&name, is_listed) {
                 continue;
             }
-            if self.is_behind(&name, &list) || is_listed && self.replicas.status(&name).is_none() {
+            if self.is_behind(&name, &list) || self.replicas.has(&name) && self.replicas.status(&name).is_none() {
                 if let Err(refusal) = self.apply_change(&name) {
                     failed.insert(name);
                     result = result.and(Err(refusal));
                 }
-            } else if self.replicas.leads(&name) {
-                // Stages and inputs ask for this at once, but a pipeline without them needs it for its retention.
-                drop(self.confirm_definition(&name));
+            } else if let Some(listing) = list.get(&name) {
+                if self.replicas.leads(&name) {
+                    // Stages and inputs ask for this at once, but a pipeline without them needs it for its retention.
+                    drop(self.confirm_definition(&name));
+                }
+                result = result.and(self.release_if_due(&name, listing));
             }
         }
         lock(&self.state).failed = Some(failed);
@@ -206,7 +216,10 @@ impl ListClient {
 
     /// Whether the list has a creation, a change or a deletion that this server hasn't applied.
     fn is_behind(&self, name: &str, list: &List) -> bool {
-        self.replicas.listing(name).as_ref() != list.get(name)
+        match self.replicas.listing(name) {
+            Some(own) => list.get(name) != Some(&own),
+            None => list.get(name).is_some_and(|listing| self.belongs_here(listing)),
+        }
     }
 
     /// Obeys the list for one name, and returns the list as it was read last. The caller holds the change lock.
@@ -215,18 +228,21 @@ impl ListClient {
         loop {
             self.replicas.ensure_running()?;
             let list = self.raft.list(READ)?;
+            self.elsewhere.set_list(&list);
             let own = self.replicas.listing(name);
             let is_deleted = own.as_ref().is_some_and(|own| list.is_deleted(name, own.id));
             match Step::choose(own, list.get(name), is_deleted, self.raft.was_list_recovered()) {
                 Step::Nothing => return Ok(list),
                 Step::Run(listing) => {
-                    if !self.has_namesake(name, true) {
+                    if !self.has_namesake(name, true) && (self.replicas.has(name) || self.belongs_here(listing)) {
                         self.replicas.run(name, listing)?;
                     }
                     return Ok(list);
                 }
-                Step::Remove => self.replicas.remove(name)?,
-                Step::MoveAside => self.replicas.move_aside(name)?,
+                Step::Remove => self.replicas.remove(name, DELETION)?,
+                Step::MoveAside => {
+                    self.replicas.move_aside(name, "the cluster lists a different pipeline under this name")?;
+                }
                 Step::Import(own) => {
                     if self.raft.put_listing(name, &Listing { is_imported: true, ..own }, &list)? {
                         log(format_args!("pipeline `{name}`: imported it into the pipeline list"));

@@ -25,6 +25,7 @@ use disruptor_service::{FailureKind, Phase, first_output, first_output_for};
 
 use super::Result;
 use super::marks::Marks;
+use super::presence::Presence;
 use super::repair::{Repair, Repairer};
 use super::stage_progress::{StageProgress, export_groups};
 use crate::cluster::requests::Request;
@@ -46,6 +47,7 @@ pub(in crate::cluster) struct Keeper {
     host: Arc<ServiceHost>,
     known: Known,
     repairer: Repairer,
+    presence: Presence,
     repair_search: Every,
     last_error: Option<String>,
 }
@@ -98,7 +100,7 @@ struct Turn<'a> {
 impl Keeper {
     pub(in crate::cluster) fn new(host: Arc<ServiceHost>) -> Self {
         let repairer = Repairer::new(Arc::clone(&host));
-        Self { repairer, host, known: Known::default(), repair_search: Every::default(), last_error: None }
+        Self { repairer, presence: Presence::default(), host, known: Known::default(), repair_search: Every::default(), last_error: None }
     }
 
     pub(in crate::cluster) fn turn(&mut self, cluster: &Cluster) {
@@ -141,6 +143,9 @@ impl Keeper {
 
     fn check(&mut self, cluster: &Cluster) -> Result {
         let reopened = self.repairer.reopen(cluster);
+        if !self.presence.follow(cluster, &self.host)? {
+            return Ok(());
+        }
         let name = outputs_name(&self.host.name);
         let Some(outputs) = cluster.pipelines.get(&name) else {
             let Some(problems) = cluster.pipelines.failure(&name) else { return Ok(()) };

@@ -12,6 +12,7 @@
 mod keeper;
 mod marks;
 mod outputs;
+mod presence;
 mod repair;
 mod stage_progress;
 

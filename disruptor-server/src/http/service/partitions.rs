@@ -3,9 +3,9 @@
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
-use axum::http::{HeaderMap, Method};
+use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
-use disruptor_api::{Code, Reply};
+use disruptor_api::Reply;
 use disruptor_service::{Partition, PartitionKey};
 use futures_util::future::try_join_all;
 use serde_json::value::RawValue;
@@ -17,7 +17,7 @@ use super::{QueryOptions, Request, start_here, with_size_help};
 use crate::http::Shared;
 use crate::http::body::read_all;
 use crate::http::extract::Path;
-use crate::http::forward::Leader;
+use crate::http::forward::{self, Leader};
 use crate::http::lookup::{find, service_of};
 use crate::http::problem::{ApiError, Result, json};
 use crate::http::target::{Route, Target};
@@ -96,19 +96,15 @@ async fn send(
     let Request { target: Target { route, .. }, options, caller, access, .. } = request;
     let leader = match route {
         Route::Call => Leader::find(app, partition, headers).await?,
-        Route::Query(_) => None,
+        Route::Query(_) => Leader::find_holder(app, partition, headers)?,
     };
     let Some(leader) = leader else {
         let target = Target { service: partition, route: *route };
         let request = Request { target, options: options.clone(), caller: *caller, access: access.clone(), headers };
         return start_here(app, request, body.into()).await;
     };
-    let mut forwarded = axum::http::Request::new(Body::from(body));
-    *forwarded.method_mut() = Method::POST;
-    *forwarded.headers_mut() = headers.clone();
-    let target = path_and_query(partition, *route, options);
-    *forwarded.uri_mut() = target.parse().map_err(|_| ApiError::not_found("the service has no such query").code(Code::NotService))?;
-    Ok(Routed::Answered(leader.forward(app, *caller, forwarded).await?))
+    let target = path_and_query(partition, *route, options).parse().expect("the names are plain or encoded");
+    Ok(Routed::Answered(leader.forward(app, *caller, forward::post(target, headers, body)).await?))
 }
 
 fn path_and_query(partition: &str, route: Route<'_>, options: &QueryOptions) -> String {

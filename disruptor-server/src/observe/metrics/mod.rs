@@ -94,7 +94,7 @@ impl Observer {
         let mut replicas = Vec::new();
         for (name, status) in cluster.replicas.statuses().into_iter().filter(|(name, _)| is_wanted(name)) {
             if let Some(details) = cluster.replicas.details(&name) {
-                replicas.push(Replica { pipeline: name, status, details });
+                replicas.push(Replica { lag_time: cluster.replicas.lag_time(&name), pipeline: name, status, details });
             }
         }
         replicas

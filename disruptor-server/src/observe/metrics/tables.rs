@@ -20,6 +20,7 @@ pub(super) struct Replica {
     pub(super) pipeline: String,
     pub(super) status: Status,
     pub(super) details: Details,
+    pub(super) lag_time: std::time::Duration,
 }
 
 pub(super) const PIPELINES: [Metric<PipelineStatus>; 2] = [
@@ -60,7 +61,7 @@ pub(super) const INPUTS: [Metric<InputStatus>; 4] = [
     }),
 ];
 
-pub(super) const REPLICAS: [Metric<Replica>; 6] = [
+pub(super) const REPLICAS: [Metric<Replica>; 7] = [
     ("replication_is_leader", "1 while this server leads the pipeline", |it| {
         (it.status.role == Role::Leader).into()
     }),
@@ -69,6 +70,7 @@ pub(super) const REPLICAS: [Metric<Replica>; 6] = [
     }),
     ("replication_epoch", "Increases with each new leader", |it| it.status.epoch),
     ("replication_lag_events", "Lag of this server's replica, in events", |it| it.status.lag),
+    ("replication_lag_seconds", "Since this server's replica last had all events of its leader", |it| it.lag_time.as_secs()),
     ("replication_voters", "Replicas that count for the majority", |it| it.details.voters.len() as u64),
     ("replication_failovers_total", "Changes of leader that this server has seen", |it| it.details.failovers),
 ];

@@ -109,7 +109,7 @@ impl Group {
                 status.url = Some(url);
                 is_available = view.is_serving
                     && view.is_member
-                    && replica.members().is_voter(replica.id)
+                    && (replica.members().is_voter(replica.id) || self.node.is_remote_standby())
                     && snapshot_end.is_none()
                     && status.problem.is_none();
             }

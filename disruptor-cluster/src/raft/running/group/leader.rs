@@ -206,6 +206,9 @@ impl Group {
         let replica = Arc::clone(&run.replica);
         let settings = &replica.endpoint.settings;
         tracing::info!(node = settings.node, group = replica.key.name, term = vote.term, "elected");
+        if self.key == Key::LIST {
+            self.node.allow_elections();
+        }
         let _voters = Task(tokio::spawn(Arc::clone(&replica).keep_updating_voters(Arc::clone(&self.node))));
         // The list's replicas always look for rivals.
         let _rivals = (self.key != Key::LIST)

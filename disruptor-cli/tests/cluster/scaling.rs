@@ -1,0 +1,303 @@
+//! Partitions, placement and the second site, with servers in this process that run a bank.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fs, thread};
+
+use disruptor_client::Client;
+use disruptor_client::api::Code;
+use disruptor_server::{Builder, Role, Served, Server, Token};
+use disruptor_service::{Caller, Context, To, disruptor, state_as_json, stored_as_json};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use testkit::{free_port, until, within};
+
+use crate::common::errors;
+use crate::rig::eventually;
+
+disruptor! {
+    struct Bank;
+    input: order: Order;
+    reply: id: u64;
+    partition: |order| &order.account;
+    book(&order, context, bank: To<BankService>) -> id { state: Accounts };
+    < journal -> replicate -> book >
+}
+
+/// Adds `cents` to an account, and has `payer` charged for them.
+#[derive(Serialize, Deserialize)]
+struct Order {
+    account: String,
+    cents: i64,
+    payer: Option<String>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Accounts(BTreeMap<String, i64>);
+
+stored_as_json!(Order);
+state_as_json!(Accounts);
+
+impl Accounts {
+    fn book(&mut self, order: &Order, context: &mut Context, bank: &mut To<BankService>) -> u64 {
+        assert_eq!(context.caller() == Some(Caller::service("bank")), order.payer.is_none());
+        *self.0.entry(order.account.clone()).or_default() += order.cents;
+        if let Some(payer) = order.payer.clone() {
+            bank.send(&Order { account: payer, cents: -order.cents, payer: None });
+            context.emit(&order.account);
+        }
+        context.next_id()
+    }
+}
+
+fn with_bank(builder: Builder, partitions: u32) -> Builder {
+    let bank = Served::new(Bank { book: Accounts::default() }.service().partitions(partitions))
+        .query(|accounts: &Accounts, account: String| accounts.0.get(&account).copied().unwrap_or(0))
+        .named_query("total", |accounts: &Accounts, (): ()| accounts.0.values().sum::<i64>());
+    builder.bind("127.0.0.1:0").service("bank", bank)
+}
+
+/// Pays one cent from the account `bank` to the account with this number.
+fn payment(number: u64) -> Value {
+    json!({"account": format!("a{}", number % 10), "cents": 1, "payer": "bank"})
+}
+
+/// Waits until the books balance, and exactly this many payments were made.
+fn wait_for_payments(client: &Client, payments: u64) {
+    let bank = client.service("bank");
+    eventually(|| {
+        let totals = bank.named_query::<Vec<i64>>("total", &()).map_err(|it| it.to_string())?.reply;
+        let own = bank.partition("bank").and_then(|it| it.query::<i64>("bank"));
+        let found = (totals.iter().sum::<i64>(), own.map_err(|it| it.to_string())?.reply);
+        (found == (0, -(payments as i64))).then_some(()).ok_or(format!("{found:?} for {payments}"))
+    });
+}
+
+fn run(server: &Server, arguments: &[&str]) -> Result<String, String> {
+    let url = format!("http://{}", server.address());
+    let mut command = Command::new(env!("CARGO_BIN_EXE_disruptor"));
+    let output = command.args(["--url", &url]).args(arguments).output().expect("the program");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    if output.status.success() { Ok(text) } else { Err(errors(&output)) }
+}
+
+fn client_of(server: &Server) -> Client {
+    Client::new(server.address().to_string()).expect("an address")
+}
+
+/// The servers `n0` to `n2` found the cluster. Those from `second_site` on are at the second site.
+struct Cluster {
+    scratch: TempDir,
+    ports: Vec<u16>,
+    second_site: usize,
+    running: BTreeMap<usize, Server>,
+}
+
+impl Cluster {
+    const PARTITIONS: u32 = 2;
+
+    fn new(second_site: usize) -> Self {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let ports = Vec::from_iter((0..6).map(|_| free_port()));
+        let mut cluster = Self { scratch, ports, second_site, running: BTreeMap::new() };
+        (0..3).for_each(|node| cluster.start(node));
+        cluster
+    }
+
+    fn start(&mut self, node: usize) {
+        let peers = [0, 1, 2, node].map(|it| (format!("n{it}"), format!("127.0.0.1:{}", self.ports[it])));
+        let cluster = json!({"node": format!("n{node}"), "peers": BTreeMap::from(peers), "second_site": node >= self.second_site});
+        let config = json!({"server": {"cluster": cluster}, "pipelines": [{"name": "bank", "replicas": 3}]});
+        let file = self.scratch.path().join(format!("n{node}.json"));
+        fs::write(&file, config.to_string()).expect("written");
+        let builder = Server::builder().config(file).data(self.scratch.path().join(format!("n{node}")));
+        self.running.insert(node, with_bank(builder, Self::PARTITIONS).start().expect("started"));
+    }
+
+    fn stop(&mut self, node: usize) {
+        drop(self.running.remove(&node).expect("it runs").stop(Duration::from_secs(1)));
+    }
+
+    fn client(&self, node: usize) -> Client {
+        client_of(&self.running[&node])
+    }
+
+    fn run(&self, node: usize, arguments: &[&str]) -> String {
+        eventually(|| run(&self.running[&node], arguments))
+    }
+
+    fn has(&self, node: usize, pipeline: &str) -> bool {
+        self.scratch.path().join(format!("n{node}/{pipeline}")).exists()
+    }
+
+    /// Returns each pipeline's voters, as one server sees them.
+    fn voters(&self, node: usize) -> BTreeMap<String, Vec<String>> {
+        let pipelines = self.client(node).cluster().expect("a cluster").pipelines;
+        pipelines.into_iter().map(|it| (it.name, it.voters)).collect()
+    }
+}
+
+#[test]
+fn a_service_with_partitions_is_one_service_on_one_server() {
+    within("partitions on one server", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let secret = "the token of the bank's tellers";
+        let builder = || {
+            let token = Token::new("teller", Role::Admin, secret);
+            Server::builder().data(scratch.path()).scoped_token(token, ["bank"])
+        };
+        let server = with_bank(builder(), 4).start().expect("started");
+        let client = Client::builder(server.address().to_string()).token(secret).build().expect("built");
+        let bank = client.service("bank");
+        assert_eq!(bank.partitions().expect("listed"), ["bank-0", "bank-1", "bank-2", "bank-3"]);
+
+        let mut ids = BTreeSet::new();
+        for number in 0..10 {
+            let own = bank.partition(format!("a{number}")).expect("a partition");
+            let retried = || bank.request().id(format!("{number}")).call::<u64>(&payment(number));
+            let replies = [bank.call(&payment(number)), own.call(&payment(number)), retried(), retried()];
+            ids.extend(replies.map(|it| it.expect("a reply").reply));
+            assert_eq!(own.query::<i64>(&format!("a{number}")).expect("a balance").reply, 3);
+        }
+        assert_eq!(ids.len(), 30);
+        wait_for_payments(&client, 30);
+        let refused = (0..4).filter_map(|it| client.service(format!("bank-{it}")).call::<u64>(&payment(0)).err());
+        assert_eq!(Vec::from_iter(refused.map(|it| it.code())), [Some(Code::InvalidInput); 3]);
+        assert_eq!(bank.skip(0).expect_err("it names no partition").code(), Some(Code::Partitioned));
+        let table = run(&server, &["--token", secret, "service", "snapshot", "bank"]).expect("taken");
+        assert_eq!(table.matches("live").count(), 4, "{table}");
+        server.stop(Duration::from_secs(5)).expect("stopped");
+
+        for partitions in [3, 5] {
+            let error = with_bank(builder(), partitions).start().expect_err("refused").to_string();
+            assert!(error.contains("was created with 4 partitions"), "{error}");
+        }
+        let server = with_bank(builder(), 4).start().expect("started");
+        wait_for_payments(&Client::builder(server.address().to_string()).token(secret).build().expect("built"), 31);
+    });
+}
+
+#[test]
+fn replicas_move_under_load_and_every_server_takes_every_request() {
+    within("replicas move under load", || {
+        let mut cluster = Cluster::new(6);
+        let client = cluster.client(0);
+        wait_for_payments(&client, 0);
+        cluster.start(3);
+        until("the new server forwards", || cluster.voters(3).len() == 2);
+        let outsider = cluster.client(3);
+        outsider.service("bank").call::<u64>(&payment(0)).expect("a reply");
+        wait_for_payments(&outsider, 1);
+        assert_eq!(outsider.pipelines().expect("listed").len(), 4);
+        until("it keeps no outputs", || !cluster.has(3, "bank-0") && !cluster.has(3, "bank-0-outputs"));
+
+        let has_moved = AtomicBool::new(false);
+        let payments = thread::scope(|scope| {
+            let load = scope.spawn(|| {
+                let bank = outsider.service("bank");
+                let numbers = (1..).take_while(|_| !has_moved.load(Ordering::Relaxed));
+                numbers.fold(1, |count, number| {
+                    let own = bank.partition(format!("a{}", number % 10)).expect("a partition");
+                    own.call::<u64>(&payment(number)).expect("a reply");
+                    thread::sleep(Duration::from_millis(100));
+                    count + 1
+                })
+            });
+            let refusal = run(&cluster.running[&0], &["cluster", "leave"]).expect_err("it has replicas");
+            assert!(refusal.contains("rebalance --without n0"), "{refusal}");
+            // The command continues a move that an interrupted one has begun.
+            eventually(|| client.rebalance(&["n0".to_owned()]).map_err(|it| it.to_string()));
+            cluster.run(1, &["cluster", "rebalance", "--without", "n0"]);
+            has_moved.store(true, Ordering::Relaxed);
+            load.join().expect("all calls are answered")
+        });
+        until("the old replicas are gone", || {
+            ["bank-0", "bank-1", "bank-0-outputs", "bank-1-outputs"].iter().all(|name| !cluster.has(0, name))
+        });
+        until("the voters have changed", || cluster.voters(0).values().all(|it| *it == ["n1", "n2", "n3"]));
+        wait_for_payments(&client, payments);
+        let outputs = |node| ["bank-0-outputs", "bank-1-outputs"].map(|it| cluster.run(node, &["event", "read", it, "--data"]));
+        assert_eq!(outputs(3).concat().lines().count() as u64, payments);
+        assert_eq!(outputs(0), outputs(3));
+
+        let backups = cluster.scratch.path().join("backups");
+        cluster.run(0, &["backup", backups.to_str().expect("UTF-8")]);
+        cluster.run(0, &["cluster", "leave"]);
+        let restored = cluster.scratch.path().join("restored");
+        let [from, to] = [&backups, &restored].map(|it| it.to_str().expect("UTF-8"));
+        cluster.run(1, &["restore", from, "--data", to]);
+        let single = with_bank(Server::builder().data(&restored), Cluster::PARTITIONS).start().expect("started");
+        wait_for_payments(&client_of(&single), payments);
+    });
+}
+
+#[test]
+fn streams_spread_and_route_to_each_other() {
+    within("streams spread", || {
+        let mut cluster = Cluster::new(6);
+        wait_for_payments(&cluster.client(0), 0);
+        (3..6).for_each(|node| cluster.start(node));
+        until("all servers vote", || cluster.client(0).rebalance_plan(&["n3".into(), "n4".into(), "n5".into()]).is_ok());
+        let create = |definition: Value| {
+            let file = cluster.scratch.path().join("definition.json");
+            fs::write(&file, definition.to_string()).expect("written");
+            run(&cluster.running[&0], &["pipeline", "create", "--file", file.to_str().expect("UTF-8")])
+        };
+        let copy_to = |name: &str, to: &str| json!({"name": name, "replicas": 3, "stages": {"copy": {"route": {"to": to}}}});
+        eventually(|| create(copy_to("source", "target")));
+        assert!(!cluster.has(0, "source"));
+        assert!(create(copy_to("target", "source")).expect_err("a cycle").contains("cycle"));
+        eventually(|| create(json!({"name": "target", "replicas": 3})));
+        cluster.run(0, &["event", "publish", "source", "7", "--id", "1"]);
+        cluster.run(2, &["cluster", "rebalance"]);
+        until("the event arrives", || (0..6).all(|node| cluster.run(node, &["event", "read", "target", "--data"]) == "7\n"));
+        let replicas = |node| ["bank-0", "bank-1", "source", "target"].iter().filter(|it| cluster.has(node, it)).count();
+        until("each server has two replicas", || (0..6).all(|node| replicas(node) == 2));
+        let members = cluster.client(4).cluster().expect("a cluster").members;
+        assert!(members.iter().all(|it| it.leads.len() <= 1), "{members:?}");
+
+        let outsider = (0..6).find(|node| !cluster.has(*node, "source")).expect("three have none");
+        cluster.run(outsider, &["pipeline", "delete", "source", "--yes"]);
+        until("it is deleted", || (0..6).all(|node| !cluster.has(node, "source")));
+    });
+}
+
+#[test]
+fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
+    within("the second site takes over", || {
+        let mut cluster = Cluster::new(3);
+        let first_site = cluster.client(0);
+        wait_for_payments(&first_site, 0);
+        (3..5).for_each(|node| cluster.start(node));
+        (0..10).for_each(|number| drop(first_site.service("bank").call::<u64>(&payment(number)).expect("a reply")));
+        wait_for_payments(&first_site, 10);
+        let is_standby = |client: &Client, name: &str| {
+            client.cluster().is_ok_and(|it| it.members.iter().any(|it| it.name == name && it.remote_standby))
+        };
+        until("they are remote standbys", || is_standby(&first_site, "n3") && is_standby(&first_site, "n4"));
+        let stale = ["service", "query", "bank", "\"bank\"", "--key", "bank", "--stale"];
+        until("they have copied all", || (3..5).all(|node| cluster.run(node, &stale).contains("-10")));
+        assert!(cluster.voters(0).values().all(|it| *it == ["n0", "n1", "n2"]));
+        assert!(run(&cluster.running[&3], &["check"]).is_ok());
+
+        (0..3).for_each(|node| cluster.stop(node));
+        assert!(cluster.run(3, &stale).contains("-10"));
+        cluster.run(3, &["cluster", "recover", "--lost", "n0,n1,n2", "--yes"]);
+        until("the second site votes", || cluster.voters(4).values().all(|it| *it == ["n3", "n4"]));
+        cluster.client(4).service("bank").call::<u64>(&payment(0)).expect("a reply");
+        wait_for_payments(&cluster.client(3), 11);
+
+        (3..5).for_each(|node| cluster.stop(node));
+        (0..3).for_each(|node| cluster.start(node));
+        until("the first site waits", || {
+            (0..3).all(|node| format!("{:?}", cluster.client(node).cluster()).contains("may have taken over"))
+        });
+        (3..5).for_each(|node| cluster.start(node));
+        until("it returns as a standby", || is_standby(&cluster.client(3), "n0"));
+        until("it copies the new history", || cluster.run(0, &stale).contains("-11"));
+        assert!(cluster.voters(3).values().all(|it| *it == ["n3", "n4"]));
+    });
+}

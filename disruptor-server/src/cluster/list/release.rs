@@ -1,0 +1,67 @@
+//! Gives up a replica, or its vote, that the list has taken from this server.
+
+use std::path::Path;
+
+use disruptor_cluster::{Listing, replication};
+
+use super::ListClient;
+use crate::pipeline::STREAM;
+use crate::pipelines::Result;
+
+/// A pipeline keeps this many voters before a remote standby gives up its vote.
+const MIN_VOTERS: usize = 3;
+
+/// Whether a pipeline's directory has files of which the other replicas have no copy.
+pub(in crate::cluster) fn has_own_files(directory: &Path) -> bool {
+    let has_entries = |path: &Path| path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    has_entries(&directory.join("files"))
+        || !replication::try_moved_aside(&directory.join(STREAM)).is_ok_and(|all| all.is_empty())
+}
+
+impl ListClient {
+    /// Whether this server should have a replica.
+    pub(super) fn belongs_here(&self, listing: &Listing) -> bool {
+        listing.is_on(self.raft.name()) || self.raft.is_remote_standby()
+    }
+
+    /// Leaves a pipeline's group once its other servers all vote, and so have all its data. A failure is
+    /// repeated in the next round, which first starts the replica again.
+    pub(super) fn release_if_due(&self, name: &str, listing: &Listing) -> Result {
+        if listing.servers.is_empty() && !self.raft.is_remote_standby() {
+            return Ok(());
+        }
+        let Some(voters) = self.replicas.details(name).filter(|it| it.is_available).map(|it| it.voters) else {
+            return Ok(());
+        };
+        let own = self.raft.name().to_owned();
+        if self.raft.is_remote_standby() {
+            // A recovery has continued the pipeline from this replica, but the list from the other site.
+            let servers = self.raft.list_details().map_or(0, |it| it.voters.len());
+            if voters.contains(&own) && voters.len() > servers.clamp(1, MIN_VOTERS) {
+                let _one_at_a_time = self.pipelines.lock_changes();
+                self.replicas.leave(name)?;
+            }
+        } else if !listing.is_on(&own) && listing.servers.iter().all(|server| voters.contains(server)) {
+            let _one_at_a_time = self.pipelines.lock_changes();
+            // The pipeline may have been moved back meanwhile.
+            if self.obey(name)?.get(name) == Some(listing) && self.replicas.leave(name)? {
+                if has_own_files(&self.pipelines.directory().join(name)) {
+                    self.replicas.move_aside(name, "the pipeline has moved, and only this server has some of its files")?;
+                } else {
+                    self.replicas.remove(name, "it has moved to other servers")?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the list's record of whether this server is a remote standby true.
+    pub(super) fn register_site(&self) -> Result {
+        let own = self.raft.name();
+        let is_standby = self.raft.is_remote_standby();
+        if self.elsewhere.list().remote_standbys().contains(own) != is_standby {
+            self.raft.set_remote_standby(own, is_standby)?;
+        }
+        Ok(())
+    }
+}
