@@ -144,11 +144,9 @@ impl Cluster {
 fn a_service_with_partitions_is_one_service_on_one_server() {
     within("partitions on one server", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let secret = "the token of the bank's tellers";
-        let builder = || {
-            let token = Token::new("teller", Role::Admin, secret);
-            Server::builder().data(scratch.path()).scoped_token(token, ["bank"])
-        };
+        let (secret, token) = Token::generate("teller", Role::Admin).expect("a token");
+        let secret = secret.as_str();
+        let builder = || Server::builder().data(scratch.path()).scoped_token(token.clone(), ["bank"]);
         let server = with_bank(builder(), 4).start().expect("started");
         let client = Client::builder(server.address().to_string()).token(secret).build().expect("built");
         let bank = client.service("bank");
@@ -228,7 +226,9 @@ fn replicas_move_under_load_and_every_server_takes_every_request() {
         cluster.run(0, &["cluster", "leave"]);
         let restored = cluster.scratch.path().join("restored");
         let [from, to] = [&backups, &restored].map(|it| it.to_str().expect("UTF-8"));
-        cluster.run(1, &["restore", from, "--data", to]);
+        let mut restore = Command::new(env!("CARGO_BIN_EXE_disruptor"));
+        let output = restore.args(["restore", from, "--data", to, "--local"]).output().expect("the program");
+        assert!(output.status.success(), "{}", errors(&output));
         let single = with_bank(Server::builder().data(&restored), Cluster::PARTITIONS).start().expect("started");
         wait_for_payments(&client_of(&single), payments);
     });

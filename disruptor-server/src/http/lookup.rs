@@ -10,7 +10,7 @@ use super::access::Access;
 use super::problem::{ApiError, Result};
 use crate::app::App;
 use crate::pipelines::Hosted;
-use crate::services::{OUTPUTS_SUFFIX, ServiceHost};
+use crate::services::ServiceHost;
 
 /// The maximum number of alternatives that an error lists for an unknown name.
 pub(super) const MAX_LISTED_NAMES: usize = 20;
@@ -25,9 +25,8 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>> {
 
 /// Returns the error that says why no pipeline with this name is open.
 fn explain_absence(app: &App, name: &str) -> ApiError {
-    if let Some(partitions) = app.pipelines.services().partitions(name.strip_suffix(OUTPUTS_SUFFIX).unwrap_or(name)) {
-        let service = &partitions[0].service;
-        let names: Vec<_> = partitions.iter().map(|host| name.replacen(service, &host.name, 1)).collect();
+    let names = app.pipelines.services().pipelines_of(name);
+    if !names.is_empty() {
         let help = format!("send this request to one of them, from `{}` to `{}`", names[0], names[names.len() - 1]);
         let detail = format!("`{name}` has {} partitions", names.len());
         return ApiError::bad_request(detail).code(Code::Partitioned).known(names).help(help);

@@ -81,6 +81,8 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds)> {
     }
     add_pipelines(&mut config, builder, &kinds)?;
     let is_cluster = config.server.cluster.is_some();
+    let of_partitions = Vec::from_iter(config.defined.iter().flat_map(|name| kinds.services.pipelines_of(name)));
+    config.defined.extend(of_partitions);
     // Also add the two pipelines that each service needs: its log and its outputs.
     kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
     Ok((config, kinds))

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use disruptor_api::{Consistency, Definition, Problem};
+use disruptor_api::{Consistency, Definition, Problem, build};
 
-use super::{OUTPUTS_SUFFIX, Services, is_log, outputs_name};
+use super::{Services, is_log, outputs_name};
 
 /// Explains why only the service may write to a pipeline. Returns `None` if no service owns the pipeline.
 pub(crate) fn write_protection(definition: &Definition) -> Option<Problem> {
@@ -32,6 +32,12 @@ impl Services {
         mut definition: Definition,
         stored_owner: Option<String>,
     ) -> Result<Definition, Problem> {
+        let name = &definition.name;
+        if let Some(first) = self.pipelines_of(name).first() {
+            let text = format!("the name `{name}` belongs to a service with partitions");
+            let help = format!("choose another name, or change a partition, such as `{first}`");
+            return Err(Problem::new(text).at("/name").help(help));
+        }
         let owner = match stored_owner {
             Some(owner) => Some(owner),
             None => self.owner_of(&definition.name).map(|host| host.name.clone()),
@@ -39,6 +45,10 @@ impl Services {
         if definition.service.is_some() && definition.service != owner {
             let problem = Problem::new("only the server sets the key `service`").at("/service");
             return Err(problem.help("remove the key; a program adds a service with `Builder::service`"));
+        }
+        if definition.partitions.is_some() && owner.is_none() {
+            let problem = Problem::new("only a service has partitions").at("/partitions");
+            return Err(problem.help("remove the key; a program calls `partitions` on its service's builder"));
         }
         definition.service = owner;
         // A program that doesn't run the service leaves its partitions as they are stored.
@@ -67,15 +77,9 @@ impl Services {
         is_cluster: bool,
     ) -> Result<(), Problem> {
         // What is configured for a whole service holds for each partition that has no entry of its own.
-        for (service, partitions) in self.partitioned.iter() {
-            for name_of in [str::to_owned, outputs_name] {
-                let whole = take_definition(pipelines, &name_of(service));
-                pipelines.extend(partitions.iter().map(|host| {
-                    let mut definition = whole.clone();
-                    definition.name = name_of(&host.name);
-                    definition
-                }));
-            }
+        for name in self.partitioned.keys().flat_map(|service| [service.clone(), outputs_name(service)]) {
+            let whole = take_definition(pipelines, &name);
+            pipelines.extend(self.pipelines_of(&name).into_iter().map(|name| build!(Definition { name, ..whole.clone() })));
         }
         let mut take_with_owner = |name: &str| {
             let stored_owner = None;
@@ -137,11 +141,6 @@ impl Services {
             }
         }
         let name = &definition.name;
-        if let Some(partitions) = self.partitions(name.strip_suffix(OUTPUTS_SUFFIX).unwrap_or(name)) {
-            let text = format!("the name `{name}` belongs to a service with partitions");
-            let help = format!("choose another name, or change a partition, such as `{}`", partitions[0].name);
-            problems.push(Problem::new(text).at("/name").help(help));
-        }
         let Some(service) = self.owning_service(definition) else { return problems };
         // The pipeline belongs to a service, so no input may publish to it.
         if !definition.inputs.is_empty() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use disruptor_api::{Definition, Problem};
 use disruptor_service::{MAX_PARTITIONS, Partition};
 
-use super::{ServiceHost, Services, is_log};
+use super::{OUTPUTS_SUFFIX, ServiceHost, Services, is_log};
 
 /// The partitions of one service, in order. There is at least one.
 pub(crate) type Partitions = [Arc<ServiceHost>];
@@ -14,6 +14,13 @@ impl Services {
     /// Returns `None` unless the program has a service with this name, and that has partitions.
     pub(crate) fn partitions(&self, service: &str) -> Option<&Partitions> {
         self.partitioned.get(service).map(Vec::as_slice)
+    }
+
+    /// If `name` is that of a whole service or its outputs, returns the same pipeline of each partition.
+    pub(crate) fn pipelines_of(&self, name: &str) -> Vec<String> {
+        let service = name.strip_suffix(OUTPUTS_SUFFIX).unwrap_or(name);
+        let partitions = self.partitions(service).unwrap_or_default();
+        partitions.iter().map(|host| name.replacen(service, &host.name, 1)).collect()
     }
 
     /// Returns the name of the service of which `name` is a partition, or else `name` itself.
