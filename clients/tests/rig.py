@@ -1,4 +1,4 @@
-"""Switchboards, and a network that a test can break."""
+"""Switchboards, banks, and a network that a test can break."""
 
 import asyncio
 import contextlib
@@ -23,6 +23,7 @@ from disruptor_pipeline import Connection
 # The directory where `ci/sessions` has installed the packages, and the manual's programs.
 PROGRAMS = Path(os.environ["CLIENTS"])
 SERVICE = "/api/v1/disruptor/switchboard"
+BANK = "/api/v1/disruptor/bank"
 TOKEN = "only-for-these-tests"  # noqa: S105
 READ_TOKEN = "only-for-queries"  # noqa: S105
 ISSUER_TOKEN = "only-for-tickets"  # noqa: S105
@@ -36,7 +37,11 @@ Board = Connection[Any, Any, Any]
 
 
 def start(
-    test: unittest.TestCase, *options: str, grace_seconds: int | None = FOREVER_SECONDS, **settings: object
+    test: unittest.TestCase,
+    *options: str,
+    program: str = "switchboard",
+    grace_seconds: int | None = FOREVER_SECONDS,
+    **settings: object,
 ) -> RestartableServer:
     """Start a switchboard that requires `TOKEN`. The settings are those of `server` in its configuration.
 
@@ -54,7 +59,7 @@ def start(
         "LD_PRELOAD": str(PROGRAMS / "hung_disk.so"),
         "HUNG_DISK": str(flag),
     }
-    command = [os.environ["SWITCHBOARD"], *options]
+    command = [Path(os.environ["SWITCHBOARD"]).with_name(program), *options]
     config = {"server": {"tokens": tokens, "ticket_secret": "it outlasts the data", **settings}}
     return test.enterContext(RestartableServer(command, config=config, env=env, token=TOKEN))
 
@@ -102,6 +107,18 @@ def start_raft(
         for name in "abc"
     ]
     leader(servers)
+    return servers
+
+
+def start_banks(test: unittest.TestCase) -> list[RestartableServer]:
+    """Start the example `bank` on three servers, whose leaders move only after a failure."""
+    peers = ",".join(f"{name}=127.0.0.1:{free_port()}" for name in "abc")
+    cluster = {"balance": False, "secrets": ["the secret of this cluster"]}
+    servers = [
+        start(test, f"--node={it}", f"--peers={peers}", program="bank", cluster=cluster) for it in "abc"
+    ]
+    for server in servers:
+        server.call("POST", f"{BANK}/query/total")
     return servers
 
 
@@ -260,6 +277,40 @@ class Network:
         self.is_up = True
         self.stand_in = None
         self.drops_upgrade = False
+
+
+class Proxy(Network):
+    """Stands before one server, and misbehaves for the requests that a test names."""
+
+    def __init__(self, test: unittest.IsolatedAsyncioTestCase, server: RestartableServer) -> None:
+        """Create a proxy that forwards everything."""
+        super().__init__(test)
+        self.server = server
+        self.stand_in = self._serve
+        self.heads: list[str] = []
+        # The next calls are applied, but the client gets these bytes instead of their responses.
+        self.lost_replies: list[bytes] = []
+        # Where a direct connection is redirected to.
+        self.leader_url = ""
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = await reader.readuntil(b"\r\n\r\n")
+        self.heads.append(head.decode())
+        if self.leader_url and b"direct=true" in head:
+            location = self.leader_url + head.split()[1].decode()
+            writer.write(f"HTTP/1.1 307 Go\r\nLocation: {location}\r\nContent-Length: 0\r\n\r\n".encode())
+            return
+        back, forth = await asyncio.open_connection("127.0.0.1", self.server.port)
+        self.writers.add(forth)
+        forth.write(head)
+        sending = asyncio.create_task(self._copy(reader, forth))
+        if self.lost_replies and b"/call " in head:
+            await back.readline()
+            writer.write(self.lost_replies.pop())
+        else:
+            await self._copy(back, writer)
+        sending.cancel()
+        forth.close()
 
 
 class SlowNetwork(Network):

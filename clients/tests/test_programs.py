@@ -9,7 +9,7 @@ from pathlib import Path
 
 from testkit import free_port
 
-from rig import PROGRAMS, READ_TOKEN, SERVICE, TOKEN, start, start_raft
+from rig import PROGRAMS, READ_TOKEN, SERVICE, TOKEN, start, start_banks, start_raft
 
 GENERATED_PYTHON = """
 import os, sys
@@ -74,7 +74,11 @@ class Programs(unittest.TestCase):
         programs = sorted(Path(__file__).parent.glob("*.test.mjs"))
         self.assertTrue(programs)
         for program in programs:
-            self.execute("node", "--test-reporter=spec", program.name, SERVER=server.url, PAGE_PORT=str(port))
+            variables = {"SERVER": server.url, "PAGE_PORT": str(port)}
+            if program.name == "partitions.test.mjs":
+                variables["BANK"] = start(self, program="bank", origins=[f"http://127.0.0.1:{port}"]).url
+                variables["BANKS"] = json.dumps({it.url: it.child.pid for it in start_banks(self)})
+            self.execute("node", "--test-reporter=spec", program.name, **variables)
 
     def test_the_manual_and_generated_clients(self) -> None:
         servers = start_raft(self, redirect=True)

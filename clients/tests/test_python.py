@@ -2,26 +2,30 @@
 
 import asyncio
 import copy
+import gc
 import multiprocessing
 import os
 import subprocess
 import sys
 import unittest
+import zlib
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
-from testkit import free_port
+from testkit import RestartableServer, free_port
 
 from disruptor_pipeline import BlockingConnection, Connection, ServiceError, State
 from rig import (
+    BANK,
     FOREVER_SECONDS,
     READ_TOKEN,
     SERVICE,
     TOKEN,
     Board,
     Network,
+    Proxy,
     SlowNetwork,
     eventually,
     hang_disk,
@@ -29,18 +33,21 @@ from rig import (
     lines,
     logged_texts,
     start,
+    start_banks,
     start_raft,
     tell,
 )
 
 
-class Python(unittest.IsolatedAsyncioTestCase):
+class ClientTest(unittest.IsolatedAsyncioTestCase):
+    service = "switchboard"
+
     async def asyncSetUp(self) -> None:
         asyncio.get_running_loop().set_debug(False)
 
     def connect(self, urls: str | list[str], **options: Any) -> Board:  # noqa: ANN401
         return Connection(
-            urls, "switchboard", **{"token": TOKEN, "retry_for_seconds": FOREVER_SECONDS, **options}
+            urls, self.service, **{"token": TOKEN, "retry_for_seconds": FOREVER_SECONDS, **options}
         )
 
     async def fails(self, request: Awaitable[object], code: str) -> ServiceError:
@@ -49,6 +56,8 @@ class Python(unittest.IsolatedAsyncioTestCase):
         self.assertEqual(raised.exception.code, code, raised.exception)
         return raised.exception
 
+
+class Python(ClientTest):
     async def test_more_requests_than_the_credit_allows_keep_their_order(self) -> None:
         server = start(self)
         async with self.connect(server.url) as board:
@@ -275,3 +284,166 @@ class OutsideOfOneEventLoop(unittest.TestCase):
         self.assertEqual(logged_texts(self.server), ["parent"] * 2 + ["same"] * 8)
         self.assertEqual(lines(self.server)[blocking.session or 0]["calls"], 2)
         blocking.close()
+
+
+def transfer(source: str, target: str, cents: int = 1) -> object:
+    return {"from": source, "to": target, "cents": cents}
+
+
+class Partitions(ClientTest):
+    service = "bank"
+
+    async def check_money(self, server: RestartableServer, balances: dict[str, int]) -> None:
+        """Wait until all credits have arrived, and check that none has arrived twice."""
+
+        def balance(account: str) -> int:
+            return sum(server.call("POST", f"{BANK}/query", account)["reply"])
+
+        await eventually("the money has arrived", lambda: all(balance(it) >= balances[it] for it in balances))
+        self.assertEqual({it: balance(it) for it in balances}, balances)
+        async with self.connect(server.url) as bank:
+            self.assertEqual(sum((await bank.query("total")).reply), 0)
+
+    async def test_each_key_reaches_its_partition(self) -> None:
+        server = start(self, program="bank")
+        accounts = [*map(str, range(-10, 20)), "zoë", "日本", "😀", ""]
+        async with self.connect(server.url) as bank:
+            parts = await asyncio.gather(*map(bank.partition, accounts))
+            self.assertEqual(len(set(parts)), 6)
+            for account, part in zip(accounts, parts, strict=True):
+                self.assertEqual((await part.call(transfer(account, "ann", 0))).reply, {"Ok": None})
+            fourth = await bank.partition(123456789)
+            self.assertIs(await bank.partition("123456789"), fourth)
+            self.assertIs(await bank.partition(-7), await bank.partition("-7"))
+            self.assertIs(await fourth.partition("any"), fourth)
+            await self.fails(fourth.call(transfer("", "ann")), "invalid_input")
+            wrong_keys: list[Any] = [1.5, True, None, b"ann"]
+            for key in wrong_keys:
+                with self.assertRaises(TypeError):
+                    await bank.partition(key)
+            await fourth.close()
+            self.assertEqual((await (await bank.partition(123456789)).query("total")).reply, 0)
+            last = asyncio.ensure_future((await bank.partition("bank")).call(transfer("bank", "ann", 5)))
+            await asyncio.sleep(0)
+        self.assertEqual((await last).reply, {"Ok": None})
+        self.assertEqual({it.state.phase for it in [bank, *parts]}, {"closed"})
+        await self.fails(bank.partition("ann"), "session_closed")
+        await self.check_money(server, {"ann": 5, "bank": -5})
+
+    async def test_a_service_without_partitions_is_its_own_partition(self) -> None:
+        async with Connection[Any, Any, Any](start(self).url, "switchboard", token=TOKEN) as board:
+            self.assertIs(await board.partition("ann"), board)
+            self.assertEqual((await board.call(tell())).reply["calls"], 1)
+
+    async def test_finding_a_partition_fails_like_a_request(self) -> None:
+        async with self.connect(f"http://127.0.0.1:{free_port()}", retry_for_seconds=0) as bank:
+            await self.fails(bank.partition("ann"), "unreachable")
+        wrong = self.connect(start(self, program="bank").url, token="wrong")  # noqa: S106
+        await self.fails(wrong.partition("ann"), "unauthorized")
+
+    async def test_requests_without_a_key_keep_their_order_and_their_errors(self) -> None:
+        server = start(self, program="bank")
+        async with self.connect([f"http://127.0.0.1:{free_port()}", server.url]) as bank:
+            replies = await asyncio.gather(*(bank.call(transfer("bank", "ann")) for _ in range(30)))
+            sequences = [it.sequence for it in replies]
+            self.assertEqual(sequences, sorted(set(sequences)))
+            await self.fails(bank.call({"to": "ann"}), "invalid_input")
+            await self.fails(bank.call(transfer("bank", "x" * (2 << 20))), "too_large")
+            await self.fails(bank.query("total", after=3), "invalid_parameter")
+            self.assertIn("a/b?", str(await self.fails(bank.query("a/b?"), "not_found")))
+            answer = await bank.query("", "bank", after="stale", answer_type=list[int])
+            self.assertEqual((answer.sequence, sorted(answer.reply)), (-1, [-30, 0, 0, 0, 0, 0]))
+            self.assertIn("partition(key)", str(await self.fails(anext(bank), "partitioned")))
+        async with self.connect(server.url, token=READ_TOKEN) as reader:
+            await self.fails(reader.call(transfer("bank", "ann")), "forbidden")
+            self.assertEqual(len((await reader.query("total")).reply), 6)
+        await self.check_money(server, {"ann": 30, "bank": -30})
+
+    async def test_a_call_without_a_key_is_applied_once_although_its_replies_are_lost(self) -> None:
+        server = start(self, program="bank")
+        proxy = Proxy(self, server)
+        await proxy.reach(server)
+        doubt = b'{"status":504,"code":"outcome_unknown","detail":"no reply yet"}'
+        proxy.lost_replies = [
+            b"",
+            b"HTTP/1.1 200 OK\r\n\r\n<h1>Login</h1>",
+            b"HTTP/1.1 504 No\r\n\r\n" + doubt,
+        ]
+        async with self.connect(proxy.urls) as bank:
+            self.assertEqual((await bank.call(transfer("bank", "ann"))).reply, {"Ok": None})
+        self.assertEqual(proxy.lost_replies, [])
+        await self.check_money(server, {"ann": 1, "bank": -1})
+
+        async with self.connect(proxy.urls, retry_for_seconds=0, silence_seconds=FOREVER_SECONDS) as bank:
+            proxy.lost_replies = [b""]
+            await self.fails(bank.call(transfer("bank", "ann")), "outcome_unknown")
+        await self.check_money(server, {"ann": 2, "bank": -2})
+        async with self.connect(server.url, retry_for_seconds=0, silence_seconds=FOREVER_SECONDS) as bank:
+            await bank.query("total")
+            server.kill()
+            await self.fails(bank.call(transfer("bank", "ann")), "unreachable")
+
+    async def test_tickets_are_valid_for_all_partitions(self) -> None:
+        server = start(self, program="bank")
+        for purpose in ["subject=ann", "connect=true"]:
+            ticket = server.call("POST", f"{BANK}/tickets?{purpose}")["ticket"]
+            async with self.connect(server.url, token=ticket) as bank:
+                await (await bank.partition("bank")).call(transfer("bank", "ann"))
+                if purpose == "connect=true":
+                    await self.fails(bank.query("total"), "unauthorized")
+                else:
+                    await bank.call(transfer("bank", "ann"))
+        await self.check_money(server, {"ann": 3, "bank": -3})
+
+    async def test_a_leader_that_is_out_of_reach_is_relayed(self) -> None:
+        server = start(self, program="bank")
+        proxy = Proxy(self, server)
+        await proxy.reach(server)
+        silent = await Network(self).reach(server)
+        silent.ignore()
+        for proxy.leader_url in [f"http://127.0.0.1:{free_port()}", *silent.urls]:
+            async with self.connect(proxy.urls) as bank:
+                part = await bank.partition("bank")
+                await part.call(transfer("bank", "ann"))
+                self.assertEqual(part.state.server, proxy.urls[0])
+                self.assertEqual(["direct=true" in it for it in proxy.heads[-2:]], [True, False])
+
+    async def test_a_partition_goes_to_its_leader_and_survives_its_death(self) -> None:
+        servers = start_banks(self)
+        name = f"bank-{zlib.crc32(b'bank') * 6 >> 32}"
+        pipelines = servers[0].call("GET", "/api/v1/cluster")["pipelines"]
+        url = next(it["url"] for it in pipelines if it["name"] == name)
+        first = next(it for it in servers if it.url == url)
+        others = [it for it in servers if it is not first]
+        async with (
+            self.connect([it.url for it in others]) as bank,
+            self.connect([url, others[0].url]) as whole,
+        ):
+            part = await bank.partition("bank")
+            await part.call(transfer("bank", "ann"))
+            self.assertEqual(part.state.server, url)
+            keyed = [asyncio.ensure_future(part.call(transfer("bank", "ann"))) for _ in range(500)]
+            keyless = [asyncio.ensure_future(whole.call(transfer("bank", "ben"))) for _ in range(20)]
+            await keyless[0]
+            first.kill()
+            await asyncio.gather(*keyed, *keyless, part.call(transfer("bank", "ann")))
+        await self.check_money(others[0], {"ann": 502, "ben": 20, "bank": -522})
+
+    async def test_a_blocking_partition_keeps_its_parent(self) -> None:
+        server = start(self, program="bank")
+        with BlockingConnection[Any, Any, Any](server.url, "bank", token=TOKEN) as bank:
+            part = bank.partition("bank")
+            self.assertIs(bank.partition("bank"), part)
+            self.assertIs(part.partition("ann"), part)
+            part.call(transfer("bank", "ann"))
+            sent = [bank.send(transfer("bank", "ann")) for _ in range(10)]
+            sequences = [it.result().sequence for it in sent]
+            self.assertEqual(sequences, sorted(set(sequences)))
+            with self.assertRaisesRegex(ServiceError, r"partition\(key\)"):
+                bank.receive()
+        self.assertEqual(part.state.phase, "closed")
+        part = BlockingConnection[Any, Any, Any](server.url, "bank", token=TOKEN).partition("bank")
+        gc.collect()
+        part.call(transfer("bank", "ann"))
+        part.close()
+        await self.check_money(server, {"ann": 12, "bank": -12})

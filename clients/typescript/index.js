@@ -26,6 +26,12 @@ const MIN_DELAY_MILLIS = 50, MAX_DELAY_MILLIS = 1_000;
 const MAX_REFUSED_TOKENS = 3;
 // A server without tokens issues the ticket `unused`.
 const TICKET = /^(unused|\d+\.[0-9a-f]{8}\.[\w-]{43}(\.[\w-]+)?)$/;
+// After these, the next attempt may succeed: with another token, at another server, or later.
+const RETRIED_STATUSES = [401, 408, 429, 502, 503, 504];
+// A service may forget an idempotency key after an hour.
+const MAX_HTTP_RETRY_MILLIS = 1_800_000;
+// The length, the kind and the number of a request.
+const HEAD_BYTES = 13;
 const encoder = new TextEncoder(), decoder = new TextDecoder();
 
 /** @template T @typedef {{ sequence: number, reply: T }} Replied */
@@ -84,8 +90,8 @@ export class ServiceError extends Error {
   /** @type {number | undefined} How many messages the closed session didn't get, if the service can tell. */
   missed;
 
-  /** @param {{ status: number, code: string, detail: string, help?: string }} problem */
-  constructor({ status, code, detail, help }) {
+  /** @param {{ status: number, code: string, detail: string, help?: string, known?: string[] }} problem */
+  constructor({ status, code, detail, help, known }) {
     super(help ? `${detail}; ${help}` : detail);
     this.name = "ServiceError";
     /** As in HTTP, or 0 if no server has responded. */
@@ -93,6 +99,8 @@ export class ServiceError extends Error {
     this.code = code;
     this.detail = detail;
     this.help = help;
+    /** The valid names, if the request has used another one. */
+    this.known = known;
   }
 }
 
@@ -338,6 +346,16 @@ function textFrom({ buffer, byteOffset, byteLength }, offset) {
  * @property {number[]} cancelled The queries that were sent, and that no caller waits for.
  */
 
+/** Returns the route and the body that mean the same as a request's frame. @param {Pending} request */
+function toHttp({ isCall, bytes }) {
+  const body = bytes.slice(HEAD_BYTES), fields = new DataView(body.buffer);
+  if (isCall) return { route: "call", body };
+  const after = fields.getBigInt64(0, true), end = 14 + fields.getUint16(12, true);
+  const name = encodeURIComponent(decoder.decode(body.subarray(14, end)));
+  const search = Number(after) === AFTER.linearizable ? "" : `?after=${after}`;
+  return { route: `query${name && "/"}${name}${search}`, body: body.subarray(end) };
+}
+
 /** Decides what to send, and when to give up. */
 class Requests {
   /** @type {Map<number, Pending>} */ calls = new Map();
@@ -347,11 +365,10 @@ class Requests {
   #nextCall = 0;
   #nextQuery = 0;
   #callBytes = 0;
-  #retryForMillis;
 
   /** @param {number} retryForMillis */
   constructor(retryForMillis) {
-    this.#retryForMillis = retryForMillis;
+    this.retryForMillis = retryForMillis;
   }
 
   get size() {
@@ -389,6 +406,20 @@ class Requests {
     }
   }
 
+  oldest() {
+    const [call] = this.calls.values(), [query] = this.queries.values();
+    return call && (!query || call.offset < query.offset) ? call : query;
+  }
+
+  /** A probe is a query without fields. It waits for a server like any request, but is never sent. */
+  settleProbes() {
+    for (const query of this.queries.values()) {
+      if (query.bytes.length > HEAD_BYTES) continue;
+      this.remove(query);
+      query.resolve({ sequence: 0, reply: null });
+    }
+  }
+
   sentCalls() {
     return [...this.calls.values()].filter((call) => call.since !== undefined);
   }
@@ -400,7 +431,7 @@ class Requests {
   giveUpOverdue(error) {
     const now = performance.now(), requests = this.all();
     for (const request of requests) request.failingSince ??= now;
-    const overdue = requests.filter(({ failingSince = now }) => now - failingSince >= this.#retryForMillis);
+    const overdue = requests.filter(({ failingSince = now }) => now - failingSince >= this.retryForMillis);
     this.giveUp(error, overdue);
   }
 
@@ -411,7 +442,7 @@ class Requests {
   /** @param {Pending} query */
   mayPostpone(query) {
     query.postponedSince ??= performance.now();
-    return performance.now() - query.postponedSince < this.#retryForMillis;
+    return performance.now() - query.postponedSince < this.retryForMillis;
   }
 
   /** Returns what the link hasn't sent, as far as the limits allow. @param {Link} link */
@@ -598,7 +629,7 @@ class Session {
 const SENT_HEADERS = /** @type {any} */ (globalThis).process?.getBuiltinModule?.("node:diagnostics_channel")
   ?.channel("undici:client:sendHeaders");
 
-/** One attempt to connect, and its socket. */
+/** One attempt to connect, and its socket, or one request over HTTP. */
 class Attempt {
   /** @type {"token" | "upgrade" | "open" | "over"} */ step = "token";
   /** @type {Promise<Ended>} */ ended;
@@ -664,16 +695,38 @@ class Attempt {
   }
 
   /**
+   * Gets the token, and goes on unless the attempt is over.
+   * @param {Options<any>["token"]} token @param {() => unknown} go
+   */
+  async begin(token, go) {
+    this.#token = await this.#fetchToken(token);
+    if (this.step === "over") return;
+    this.step = "upgrade";
+    await go();
+  }
+
+  /** Puts a ticket into the URL, or returns the header for a token. @param {URL} url */
+  #authorize(url) {
+    const isTicket = TICKET.test(this.#token);
+    if (isTicket) url.searchParams.set("ticket", this.#token);
+    return this.#token && !isTicket ? { Authorization: `Bearer ${this.#token}` } : undefined;
+  }
+
+  /** @param {Pending} request @param {string} key */
+  async post(request, key) {
+    const { route, body } = toHttp(request), url = new URL(route, this.url), { signal } = this.#aborter;
+    const headers = new Headers({ "Content-Type": "application/octet-stream", ...this.#authorize(url) });
+    if (request.isCall) headers.set("Idempotency-Key", key);
+    const response = await fetch(url, { method: "POST", headers, body, signal, redirect: "manual" });
+    return { status: response.status, text: await response.text() };
+  }
+
+  /**
    * @param {Options<any> & Required<Pick<Options<any>, "WebSocket">>} options
    * @param {() => void} onOpen @param {(message: ArrayBuffer) => void} onMessage
    */
-  async open(options, onOpen, onMessage) {
-    this.#token = await this.#fetchToken(options.token);
-    if (this.step === "over") return;
-    this.step = "upgrade";
-    const url = new URL(this.url), isTicket = TICKET.test(this.#token);
-    if (isTicket) url.searchParams.set("ticket", this.#token);
-    const headers = this.#token && !isTicket ? { Authorization: `Bearer ${this.#token}` } : undefined;
+  open(options, onOpen, onMessage) {
+    const url = new URL(this.url), headers = this.#authorize(url);
     const isBuiltIn = SENT_HEADERS && options.WebSocket === globalThis.WebSocket;
     const socket = this.#create(options, url, isBuiltIn ? { ...headers, ...this.#findTcp() } : headers);
     this.#socket = socket;
@@ -826,6 +879,19 @@ function parseUrls(texts) {
   throw new TypeError("a connection needs one or more URLs of the form http(s)://host:port");
 }
 
+/** Returns the CRC-32 of a key's text. @param {string | number | bigint} key */
+function hashKey(key) {
+  if (typeof key === "string" ? !key.isWellFormed() : typeof key !== "bigint" && !Number.isSafeInteger(key)) {
+    throw new TypeError("a key is a well-formed string, a safe integer or a bigint");
+  }
+  let crc = -1;
+  for (const byte of utf8(`${key}`)) {
+    crc ^= byte;
+    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 && 0xedb88320);
+  }
+  return ~crc >>> 0;
+}
+
 /**
  * The requests of each signal, which then needs only one listener.
  * @type {WeakMap<AbortSignal, Set<() => void>>}
@@ -851,7 +917,11 @@ function abortablesOf(signal) {
  * @template {{ [Name in keyof Queries]: { body: unknown, answer: unknown } }} [Queries={}]
  */
 export class Connection {
-  #options; #json; #requests; #session; #done;
+  #urls; #options; #json; #requests; #session; #done;
+  /** @type {string[] | undefined} With partitions, there is no socket, and each attempt is one request. */
+  #partitions;
+  /** @type {Map<string, Connection<Input, Reply, Message, Queries>>} */ #children = new Map();
+  #isDirect = false;
   /** @type {State} */ #state = { phase: "connecting" };
   #id = crypto.getRandomValues(new Uint8Array(16));
   #lastReply = { number: 0, sequence: NEVER };
@@ -879,7 +949,8 @@ export class Connection {
    */
   constructor(urls, service, options = {}) {
     const path = `/api/v1/disruptor/${encodeURIComponent(service)}/connect`;
-    const servers = parseUrls([urls].flat().map((url) => url.trim().replace(/\/+$/, "") + path));
+    this.#urls = [urls].flat();
+    const servers = parseUrls(this.#urls.map((url) => url.trim().replace(/\/+$/, "") + path));
     const WebSocket = options.WebSocket ?? globalThis.WebSocket;
     const silenceMillis = Math.max(options.silenceMillis ?? 2_000, MIN_SILENCE_MILLIS);
     const retryForMillis = options.retryForMillis ?? 30_000;
@@ -900,6 +971,35 @@ export class Connection {
   /** What the connection is doing. */
   get state() {
     return this.#state;
+  }
+
+  /**
+   * Returns the connection to the partition that has this key, or this one if the service has none. The keys
+   * of a partition share a connection, which goes to its leader, and is closed with this one.
+   * @param {string | number | bigint} key
+   * @param {Pick<Options<Message>, "onMessage" | "onClose" | "onState"> & { signal?: AbortSignal }} [options]
+   *   The callbacks replace those of the returned connection.
+   * @returns {Promise<Connection<Input, Reply, Message, Queries>>}
+   */
+  async partition(key, { signal, ...callbacks } = {}) {
+    const hash = hashKey(key);
+    if (!this.#wasWelcomed) await this.#add(false, () => [], signal);
+    this.#checkOpen();
+    const name = this.#partitions?.[Math.floor((hash * this.#partitions.length) / 2 ** 32)];
+    const connection = name ? this.#child(name) : this;
+    Object.assign(connection.#options, callbacks);
+    return connection;
+  }
+
+  /** @param {string} name */
+  #child(name) {
+    let child = this.#children.get(name);
+    if (!child || child.#session.end || child.#session.isLeaving) {
+      child = new Connection(this.#urls, name, { ...this.#options, onClose: undefined });
+      child.#isDirect = true;
+      this.#children.set(name, child);
+    }
+    return child;
   }
 
   /**
@@ -959,8 +1059,12 @@ export class Connection {
     this.#schedule();
     if (signal?.aborted) abort();
     signal?.addEventListener("abort", abort);
-    await this.#done;
+    await Promise.all([this.#done, ...[...this.#children.values()].map((child) => child.close({ signal }))]);
     signal?.removeEventListener("abort", abort);
+  }
+
+  #checkOpen() {
+    if (this.#session.end || this.#session.isLeaving) throw this.#session.end ?? closed("left");
   }
 
   /** @param {unknown} value */
@@ -976,7 +1080,7 @@ export class Connection {
   #add(isCall, fields, signal) {
     return new Promise((resolve, reject) => {
       signal?.throwIfAborted();
-      if (this.#session.end || this.#session.isLeaving) throw this.#session.end ?? closed("left");
+      this.#checkOpen();
       const request = this.#requests.add(isCall, fields(), { resolve, reject });
       if (signal) this.#abortWith(signal, request);
       this.#schedule();
@@ -1049,7 +1153,7 @@ export class Connection {
     // The callbacks may use the variable that gets this connection.
     await undefined;
     this.#report("connecting");
-    let /** @type {URL | undefined} */ redirect, next = 0;
+    let /** @type {URL | undefined} */ redirect, next = 0, server = /** @type {URL} */ (servers[0]);
     while (!this.#isOver()) {
       if (!this.#needsLink()) {
         this.#report("idle", { error: this.#failure });
@@ -1058,10 +1162,15 @@ export class Connection {
         if (this.#needsLink()) this.#report("connecting");
         continue;
       }
-      const url = redirect ?? /** @type {URL} */ (servers[next++ % servers.length]);
-      const ended = await this.#connect(url);
+      if (!redirect) server = /** @type {URL} */ (servers[next++ % servers.length]);
+      const url = redirect ?? (this.#isDirect ? new URL("?direct=true", server) : server);
+      let ended = await this.#connect(url);
+      // The leader's own address may be out of this client's reach, as behind a load balancer.
+      if (this.#isDirect && redirect && ended.error && !this.#link) ended = await this.#connect(server);
       // After a redirect, the next server may be the one that has just ended the connection.
       if (servers[next % servers.length]?.host === url.host) next++;
+      // Requests over HTTP stay with a server that works.
+      if (this.#partitions && !ended.error) next--;
       // A redirect to a server that redirects again mustn't keep the client from the others.
       redirect = redirect ? undefined : ended.redirect;
       if (redirect) continue;
@@ -1071,7 +1180,7 @@ export class Connection {
       if (renewal) {
         this.#deliver(Infinity);
         this.#report("connecting", { error: renewal });
-      } else if (this.#needsLink()) {
+      } else if (ended.error && this.#needsLink()) {
         this.#report("connecting", { error: ended.error });
         await this.#until(() => this.#isOver(), this.#nextDelayMillis());
       }
@@ -1096,7 +1205,9 @@ export class Connection {
       attempt.send([this.#hello(), this.#session.resume()]);
     };
     const onMessage = (/** @type {ArrayBuffer} */ message) => this.#read(attempt, message);
-    attempt.open(this.#options, onOpen, onMessage).catch((error) => attempt.fail(error));
+    const go = () =>
+      this.#partitions ? this.#post(attempt) : attempt.open(this.#options, onOpen, onMessage);
+    attempt.begin(this.#options.token, go).catch((error) => attempt.fail(error));
     let /** @type {any} */ timer;
     const awaitTick = () => {
       const shortest = Math.min(this.#options.silenceMillis, this.#session.silenceMillis ?? Infinity);
@@ -1110,7 +1221,51 @@ export class Connection {
     const ended = await attempt.ended;
     clearTimeout(timer);
     this.#attempt = undefined;
+    if (ended.error?.code === "partitioned" && !this.#wasWelcomed) return this.#learnPartitions(ended.error);
     return ended;
+  }
+
+  /** @param {ServiceError} refusal @returns {Ended} */
+  #learnPartitions({ known }) {
+    if (this.#options.onMessage || !known) {
+      const detail = "a service with partitions has no session of its own";
+      return { error: failure(400, "partitioned", detail, "pass `onMessage` to `partition(key)` instead") };
+    }
+    this.#partitions = known;
+    this.#wasWelcomed = true;
+    this.#requests.settleProbes();
+    this.#requests.retryForMillis = Math.min(this.#options.retryForMillis, MAX_HTTP_RETRY_MILLIS);
+    return {};
+  }
+
+  /**
+   * Sends the oldest request over HTTP, and throws if it needs a retry. One at a time keeps calls in order.
+   * @param {Attempt} attempt
+   */
+  async #post(attempt) {
+    const request = this.#requests.oldest();
+    if (!request) return attempt.end();
+    const { since } = request, key = `${this.#id.join(".")}-${request.number}`;
+    if (request.isCall) request.since = NEVER;
+    const { status, text } = await attempt.post(request, key).catch((error) => {
+      // A browser doesn't tell whether the request has left.
+      if (/^(connect|getaddrinfo) /.test(describe(error))) request.since = since;
+      throw error;
+    });
+    this.#connectMillis = this.#options.silenceMillis;
+    const [, sequence, reply] = /^{"sequence":(-?\d+),"reply":(.*)}\s*$/s.exec(text) ?? [];
+    if (reply) {
+      this.#settle(request, 200, Number(sequence), reply);
+    } else {
+      const error = problem(text, status);
+      if (status === 502 || status === 504 || error instanceof ForeignResponse) throw error;
+      request.since = since;
+      if (RETRIED_STATUSES.includes(status) && error.code !== "service_failed") throw error;
+      this.#requests.giveUp(error, [request]);
+      this.#hasOutcomes = true;
+    }
+    this.#refusedTokens = 0;
+    attempt.end();
   }
 
   #hello() {
@@ -1156,7 +1311,7 @@ export class Connection {
       this.#requests.giveUp(error);
     } else if (error.code === "service_failed") {
       this.#requests.giveUp(error);
-    } else if (error.code === "outcome_unknown" && !wasWelcomed) {
+    } else if (error.code === "outcome_unknown" && !wasWelcomed && !this.#partitions) {
       // The service has forgotten this client, so no later attempt can learn more.
       this.#requests.giveUp(error, this.#requests.sentCalls());
     }
@@ -1214,6 +1369,7 @@ export class Connection {
     this.#link = { credit, maxBytes, unsent: 0, acknowledged: 0, cancelled: [] };
     this.#requests.seen = fields.getBigInt64(10, true);
     this.#wasWelcomed = true;
+    this.#requests.settleProbes();
     this.#refusedTokens = 0;
     for (const query of this.#requests.queries.values()) query.isSent = false;
     if (second?.kind !== SESSION && second?.kind !== CLOSED) this.#session.goWithout();
@@ -1272,12 +1428,17 @@ export class Connection {
       setTimeout(sendAgain, this.#nextDelayMillis());
       return;
     }
+    this.#settle(request, status, Number(sequence), textFrom(fields, 18));
+  }
+
+  /** @param {Pending} request @param {number} status @param {number} sequence @param {string} text */
+  #settle(request, status, sequence, text) {
     this.#requests.remove(request);
     this.#hasOutcomes = true;
     this.#noteProgress();
     try {
-      if (status !== 200) throw problem(textFrom(fields, 18), status);
-      request.resolve({ sequence: Number(sequence), reply: this.#json.parse(textFrom(fields, 18)) });
+      if (status !== 200) throw problem(text, status);
+      request.resolve({ sequence, reply: this.#json.parse(text) });
     } catch (error) {
       request.reject(error);
     }

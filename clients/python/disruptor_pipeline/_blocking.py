@@ -119,6 +119,7 @@ class BlockingConnection(Generic[InputT, ReplyT, MessageT]):
             )
 
         self._connection = _wait(connect())
+        self._partitions = weakref.WeakValueDictionary[object, Any]([(self._connection, self)])
         weakref.finalize(self, _leave, self._connection, os.getpid()).atexit = False
 
     @property
@@ -130,6 +131,14 @@ class BlockingConnection(Generic[InputT, ReplyT, MessageT]):
     def state(self) -> State:
         """What the connection is doing."""
         return self._connection.state
+
+    def partition(self, key: str | int, *, timeout_seconds: float | None = None) -> Self:
+        """Return the connection to the partition that has this key, or this one if the service has none."""
+        connection = _wait(self._connection.partition(key), timeout_seconds)
+        child = object.__new__(type(self))
+        # Dropping the parent would close the child.
+        vars(child).update(_connection=connection, _partitions=self._partitions, _parent=self)
+        return cast("Self", self._partitions.setdefault(connection, child))
 
     def call(self, value: InputT, *, timeout_seconds: float | None = None) -> Replied[ReplyT]:
         """Apply a call once. After a `TimeoutError` it isn't sent any more, but may have been applied."""

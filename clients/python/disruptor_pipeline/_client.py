@@ -3,11 +3,12 @@
 import asyncio
 import logging
 import random
+import re
 import secrets
 import ssl
 import struct
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Literal
@@ -23,6 +24,12 @@ MAX_DELAY_SECONDS = 1.0
 # A function may return a ticket that is just expiring, so it gets further chances.
 MAX_REFUSED_TOKENS = 3
 POSTPONING_STATUSES = {HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.BAD_GATEWAY, HTTPStatus.SERVICE_UNAVAILABLE}
+DOUBTFUL_STATUSES = {HTTPStatus.BAD_GATEWAY, HTTPStatus.GATEWAY_TIMEOUT}
+# After these, the next attempt may succeed: with another token, at another server, or later.
+RETRIED_STATUSES = {401, 408, 429, 502, 503, 504}
+# A service may forget an idempotency key after an hour.
+MAX_HTTP_RETRY_SECONDS = 1800
+HTTP_REPLY = re.compile(rb'{"sequence":(-?\d+),"reply":(.*)}\s*', re.DOTALL)
 
 Token = str | Callable[[], str | Awaitable[str]] | None
 Phase = Literal["idle", "connecting", "connected", "closed"]
@@ -52,6 +59,7 @@ class Settings:
     silence_seconds: float
     renews_session: bool
     on_state: Callable[[State], object] | None
+    is_direct: bool = False
 
 
 class Client:
@@ -66,7 +74,9 @@ class Client:
         self.link: Link | None = None
         # Set by each frame that proves that nothing large is stuck on the way.
         self.has_progressed = False
-        self._was_welcomed = False
+        # With partitions, the service has no socket of its own, so each attempt is one request over HTTP.
+        self.partitions: Sequence[str] = ()
+        self.was_welcomed = False
         self._has_outcomes = False
         self._failures = 0
         self._refused_tokens = 0
@@ -75,7 +85,7 @@ class Client:
         self.bind_events()
 
     def _take_identity(self) -> None:
-        self._id = secrets.token_bytes(16)
+        self.id = secrets.token_bytes(16)
         self._last_reply_number = 0
         self._last_reply_sequence = wire.NEVER
 
@@ -109,7 +119,7 @@ class Client:
 
     def needs_link(self) -> bool:
         """Return whether there is a request, or may be a session."""
-        is_wanted = self.session.may_exist or not self._was_welcomed or not self.requests.is_empty()
+        is_wanted = self.session.may_exist or not self.was_welcomed or not self.requests.is_empty()
         return is_wanted and not self.is_over()
 
     def next_delay_seconds(self) -> float:
@@ -120,7 +130,7 @@ class Client:
     def hello(self) -> bytes:
         """Return the first message of a socket."""
         silence_millis = int(min(self.settings.silence_seconds * 1000, 2**32 - 1))
-        common = (wire.VERSION, self._id, self.requests.since())
+        common = (wire.VERSION, self.id, self.requests.since())
         added = (silence_millis, self._last_reply_number, self._last_reply_sequence)
         return wire.frame(wire.HELLO, "H16sqIQq", *common, *added) + self.session.resume()
 
@@ -161,12 +171,38 @@ class Client:
             raise errors.problem(fields)
         _version, credit, max_bytes, self.requests.seen = struct.unpack_from("<HIIq", fields)
         self.link = Link(credit, max_bytes)
-        self._was_welcomed = True
+        self.was_welcomed = True
+        self.requests.settle_probes()
         self._refused_tokens = 0
         for query in self.requests.queries.values():
             query.is_sent = False
         if not any(kind in {wire.SESSION, wire.CLOSED} for kind, _ in frames[1:2]):
             self.session.go_without()
+
+    def learn_partitions(self, refusal: ServiceError) -> ServiceError | None:
+        """Return the error of an attempt, unless it only says that the service has partitions."""
+        if refusal.code != "partitioned" or self.was_welcomed or not refusal.known:
+            return refusal
+        self.partitions = refusal.known
+        self.was_welcomed = True
+        self.requests.settle_probes()
+        self.requests.retry_for_seconds = min(self.settings.retry_for_seconds, MAX_HTTP_RETRY_SECONDS)
+        return None
+
+    def read_response(self, request: Request, since: int | None, status: int, body: bytes) -> None:
+        """Settle a request over HTTP, or raise the error for a retry. It had `since` before this attempt."""
+        if replied := HTTP_REPLY.fullmatch(body):
+            self.requests.settle(request, (int(replied[1]), replied[2]))
+        else:
+            error = errors.problem(body, status)
+            if status in DOUBTFUL_STATUSES or isinstance(error, ForeignResponseError):
+                raise error
+            request.since = since
+            if status in RETRIED_STATUSES and error.code != "service_failed":
+                raise error
+            self.requests.give_up(request, error)
+        self._failures = self._refused_tokens = 0
+        self._has_outcomes = True
 
     def _read_frame(self, kind: int, fields: bytes) -> None:
         if kind == wire.ANSWER:
@@ -238,7 +274,7 @@ class Client:
             self.requests.give_up_all(error)
         elif error.code == "service_failed":
             self.requests.give_up_all(error)
-        elif error.code == "outcome_unknown" and not was_welcomed:
+        elif error.code == "outcome_unknown" and not (was_welcomed or self.partitions):
             # The service has forgotten this client, so no later attempt can learn more.
             self.requests.give_up_sent_calls(error)
         self.give_up_overdue(error)
@@ -246,7 +282,7 @@ class Client:
     def _is_final(self, error: ServiceError) -> bool:
         if error.status != HTTPStatus.UNAUTHORIZED:
             self._refused_tokens = 0
-        if isinstance(error, ForeignResponseError) and self._was_welcomed:
+        if isinstance(error, ForeignResponseError) and self.was_welcomed:
             # The way to the service has worked before, so the page of a proxy is no verdict.
             return False
         if error.status == HTTPStatus.UNAUTHORIZED and callable(self.settings.token):

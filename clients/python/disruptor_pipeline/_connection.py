@@ -4,11 +4,12 @@ import asyncio
 import os
 import ssl
 import weakref
+import zlib
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import UnionType
 from typing import Any, Generic, Literal, NoReturn, Self, TypeVar, overload
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, urljoin, urlsplit
 
 from . import _errors as errors
 from . import _values as values
@@ -84,7 +85,7 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         message_type: type[MessageT] | UnionType | None = None,
     ) -> None:
         """Connect to any of a cluster's servers. Outside of an event loop, that waits for the first use."""
-        self._settings = Settings(
+        settings = Settings(
             urls=_urls_of(urls, service),
             token=token,
             tls=tls,
@@ -93,8 +94,13 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
             renews_session=renew_session,
             on_state=on_state,
         )
+        self._start(settings, reply_type, message_type)
+
+    def _start(self, settings: Settings, reply_type: object, message_type: object) -> None:
+        self._settings = settings
         self._reply_type = reply_type
         self._message_type = message_type
+        self._partitions: dict[str, Self] = {}
         self._process = os.getpid()
         self._client = Client(self._settings)
         self._driver: Driver | None = None
@@ -114,6 +120,32 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
     def state(self) -> State:
         """What the connection is doing."""
         return self._client.state
+
+    async def partition(self, key: str | int) -> Self:
+        """Return the connection to the partition that has this key, or this one if the service has none.
+
+        The keys of a partition share a connection, which goes to its leader, and is closed with this one.
+        """
+        if isinstance(key, bool) or not isinstance(key, str | int):
+            message = f"a key is a string or an integer, not a {type(key).__name__}"
+            raise TypeError(message)
+        checksum = zlib.crc32(key.encode() if isinstance(key, str) else b"%d" % key)
+        while not (client := self._enter_for_request()).was_welcomed:
+            probe = client.requests.add_probe()
+            try:
+                await probe.outcome
+            finally:
+                client.withdraw(probe)
+        if not client.partitions:
+            return self
+        name = client.partitions[checksum * len(client.partitions) >> 32]
+        child = self._partitions.get(name)
+        if not child or child._client.session.end or child._client.session.is_leaving:  # noqa: SLF001
+            urls = [urljoin(url, f"../{name}/connect") for url in self._settings.urls]
+            settings = replace(self._settings, urls=urls, is_direct=True)
+            child = self._partitions[name] = object.__new__(type(self))
+            child._start(settings, self._reply_type, self._message_type)
+        return child
 
     async def call(self, value: InputT) -> Replied[ReplyT]:
         """Apply a call once, in the order in which calls begin. It is sent as JSON, unless it is `bytes`.
@@ -174,6 +206,7 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         client.session.is_leaving = True
         client.has_work.set()
         try:
+            await asyncio.gather(*(child.close() for child in self._partitions.values()))
             if self._driver:
                 await asyncio.wait([self._driver.task])
         except asyncio.CancelledError:
@@ -199,6 +232,9 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         while not (message := client.session.take()):
             if end := client.session.end:
                 raise StopAsyncIteration if end.reason == "left" else end.with_traceback(None)
+            if client.partitions:
+                detail = "a service with partitions has no session of its own"
+                raise ServiceError(400, "partitioned", detail, "take the messages from `partition(key)`")
             client.has_news.clear()
             await client.has_news.wait()
         client.has_work.set()
@@ -249,6 +285,8 @@ class Connection(Generic[InputT, ReplyT, MessageT]):
         self._driver = None
 
     def _abort(self) -> None:
+        for child in self._partitions.values():
+            child._abort()  # noqa: SLF001
         client = self._client
         if self._driver and not self._driver.task.done():
             self._driver.abort()

@@ -7,6 +7,8 @@ import itertools
 import os
 import re
 import ssl
+from urllib.error import URLError
+from urllib.parse import urlsplit
 
 from websockets.exceptions import ConnectionClosed
 
@@ -14,7 +16,7 @@ from . import _errors as errors
 from . import _wire as wire
 from ._client import Client, State
 from ._errors import ServiceError
-from ._socket import Socket, check_token, open_socket, origin
+from ._socket import Socket, authorize, check_token, open_socket, origin, post
 
 # Time is counted in ticks, so that a blocked event loop isn't taken for a silent server.
 TICKS_PER_SILENCE = 8
@@ -38,6 +40,7 @@ class Driver:
         # The server that the last attempt has reached, and why that attempt has ended.
         self._server: str | None = None
         self._failure: ServiceError | None = None
+        self._redirects: list[str] = []
         client.bind_events()
         client.end_link(None)
         client.state = State("connecting", session=client.session.id)
@@ -87,23 +90,29 @@ class Driver:
         client = self._client
         client.report("connecting")
         urls = itertools.cycle(client.settings.urls)
+        url = next(urls)
         while not client.is_over():
             if not client.needs_link():
                 client.report("idle", error=self._failure)
                 self._failure = None
                 await self._wait_until_needed()
                 continue
-            url = next(urls)
+            is_direct = client.settings.is_direct
+            self._failure = await self._attempt(f"{url}?direct=true" if is_direct else url)
+            # The leader's own address may be out of this client's reach, as behind a load balancer.
+            if is_direct and self._redirects and not self._server:
+                self._failure = await self._attempt(url)
+            if self._failure or not client.partitions:
+                url = next(urls)
             # After a redirect, the next server may be the one that has just ended the connection.
             if origin(url) == self._server:
                 url = next(urls)
-            self._failure = await self._attempt(url)
             client.end_link(self._failure)
             client.notify()
             if renewal := client.session.renewal:
                 client.session.renewal = None
                 client.report("connecting", error=renewal)
-            elif client.needs_link():
+            elif self._failure and client.needs_link():
                 client.report("connecting", error=self._failure)
                 await self._pause(client.next_delay_seconds())
         client.report("closed", error=client.session.end)
@@ -126,6 +135,7 @@ class Driver:
     async def _attempt(self, url: str) -> ServiceError | None:
         """Use one socket until it fails, or is no longer needed."""
         self._server = None
+        self._redirects = []
         tasks = [self.loop.create_task(it) for it in (self._read(url), self._write(), self._watch(url))]
         self._helpers = tasks
         try:
@@ -165,7 +175,10 @@ class Driver:
         token = None
         try:
             token = await self._fetch_token(url)
-            socket = await open_socket(url, token, client.settings.tls)
+            if client.partitions:
+                await self._post(url, token)
+                return None
+            socket = await open_socket(url, token, client.settings.tls, self._redirects)
             self._server = origin(socket.url)
             self._connect_seconds = client.settings.silence_seconds
             self._socket = socket
@@ -174,7 +187,7 @@ class Driver:
                 client.read(await socket.recv(decode=False), self._server)
                 client.notify()
         except ServiceError as error:
-            return error
+            return client.learn_partitions(error)
         except ConnectionClosed:
             return errors.unreachable(self._server or origin(url), "it has closed the connection")
         except ssl.SSLCertVerificationError as error:
@@ -184,6 +197,28 @@ class Driver:
             cause = re.sub(r"\w+://\S+", origin(url), str(error)) or type(error).__name__
             return errors.unreachable(origin(url), cause.replace(token, "***") if token else cause)
         return None
+
+    async def _post(self, url: str, token: str | None) -> None:
+        """Send the oldest request over HTTP. Sending one at a time keeps the calls in order."""
+        client = self._client
+        if not (request := client.requests.oldest()):
+            return
+        route, body = request.to_http()
+        url, headers = authorize(origin(url) + urlsplit(url).path.removesuffix("connect") + route, token)
+        headers["Content-Type"] = "application/octet-stream"
+        since = request.since
+        if request.is_call:
+            headers["Idempotency-Key"] = f"{client.id.hex()}-{request.number}"
+            request.since = wire.NEVER
+        # `_watch` ends the attempt first. This timeout only frees the thread.
+        seconds = 2 * self._connect_seconds
+        try:
+            status, body = await asyncio.to_thread(post, url, headers, body, client.settings.tls, seconds)
+        except URLError:
+            request.since = since
+            raise
+        self._connect_seconds = client.settings.silence_seconds
+        client.read_response(request, since, status, body)
 
     async def _write(self) -> ServiceError | None:
         """Send what has accumulated, until the socket isn't needed."""

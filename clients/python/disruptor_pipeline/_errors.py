@@ -1,6 +1,7 @@
 """The errors that programs get."""
 
 import json
+from collections.abc import Sequence
 from http import HTTPStatus
 
 
@@ -11,6 +12,8 @@ class ServiceError(Exception):
     """Why the session has closed: `left`, `expired`, `overflow`, `lost` or `unknown`."""
     missed: int | None = None
     """The number of messages that the closed session didn't get, if the service can tell."""
+    known: Sequence[str] = ()
+    """The valid names, if the request has used another one."""
 
     def __init__(self, status: int, code: str, detail: str, hint: str | None = None) -> None:
         """Describe an error. Its status is as in HTTP, or 0 if no server has responded."""
@@ -35,10 +38,12 @@ def problem(payload: bytes | bytearray, status: int = 0) -> ServiceError:
     """Return the error that a server has described."""
     try:
         fields = json.loads(payload)
-        return ServiceError(int(fields["status"]), fields["code"], fields["detail"], fields.get("help"))
+        error = ServiceError(int(fields["status"]), fields["code"], fields["detail"], fields.get("help"))
+        error.known = fields.get("known", ())
     except (ValueError, LookupError, TypeError):
         detail = f"a proxy or another program responds with the status {status}"
         return ForeignResponseError(status, "unknown", detail, "check the URL, and any proxy in between")
+    return error
 
 
 def unreachable(

@@ -2,9 +2,11 @@
 
 import asyncio
 import itertools
+import struct
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from urllib.parse import quote
 
 from . import _errors as errors
 from . import _wire as wire
@@ -38,6 +40,15 @@ class Request:
     postponed_since: float | None = None
     is_sent: bool = False
 
+    def to_http(self) -> tuple[str, bytes]:
+        """Return the route and the body that mean the same as the frame."""
+        if self.is_call:
+            return "call", self.frame[13:]
+        after, length = struct.unpack_from("<q4xH", self.frame, 13)
+        rest = self.frame[27:]
+        route = f"query/{quote(rest[:length], safe='')}".rstrip("/")
+        return route if after == wire.AFTER["linearizable"] else f"{route}?after={after}", rest[length:]
+
 
 @dataclass
 class Link:
@@ -55,7 +66,7 @@ class Requests:
     """The requests in flight."""
 
     def __init__(self, retry_for_seconds: float) -> None:
-        self._retry_for_seconds = retry_for_seconds
+        self.retry_for_seconds = retry_for_seconds
         self.calls: dict[int, Request] = {}
         self.queries: dict[int, Request] = {}
         self._first_call = 0
@@ -71,6 +82,11 @@ class Requests:
     def all(self) -> list[Request]:
         return [*self.calls.values(), *self.queries.values()]
 
+    def oldest(self) -> Request | None:
+        # A cancelled caller removes its request only when it runs next.
+        awaited = (it for it in self.all() if not it.outcome.done())
+        return min(awaited, key=lambda it: (it.offset, it.is_call), default=None)
+
     def add_call(self, body: bytes) -> Request:
         number = self._next_call
         call = Request(number, wire.call(number, body), True, asyncio.Future(), self._call_bytes)  # noqa: FBT003
@@ -84,9 +100,21 @@ class Requests:
         frame = wire.frame(
             wire.QUERY, "QqIH", number, after, QUERY_TIMEOUT_MILLIS, len(name), rest=name + body
         )
-        self.queries[number] = Request(number, frame, is_call=False, outcome=asyncio.Future())
+        query = Request(number, frame, is_call=False, outcome=asyncio.Future(), offset=self._call_bytes)
+        self.queries[number] = query
         self._next_query += 1
-        return self.queries[number]
+        return query
+
+    def add_probe(self) -> Request:
+        """Add a query without a frame. It waits for a server like any request, but is never sent."""
+        probe = self.add_query(b"", b"", 0)
+        probe.frame = b""
+        return probe
+
+    def settle_probes(self) -> None:
+        for request in self.all():
+            if not request.frame:
+                self.settle(request, (0, b""))
 
     def remove(self, request: Request) -> None:
         (self.calls if request.is_call else self.queries).pop(request.number, None)
@@ -119,7 +147,7 @@ class Requests:
         for request in self.all():
             if request.failing_since is None:
                 request.failing_since = now
-            if now - request.failing_since >= self._retry_for_seconds:
+            if now - request.failing_since >= self.retry_for_seconds:
                 self.give_up(request, error)
 
     def renew_patience(self) -> None:
@@ -129,7 +157,7 @@ class Requests:
     def may_postpone(self, query: Request) -> bool:
         if query.postponed_since is None:
             query.postponed_since = time.monotonic()
-        return time.monotonic() - query.postponed_since < self._retry_for_seconds
+        return time.monotonic() - query.postponed_since < self.retry_for_seconds
 
     def since(self) -> int:
         """Return the `since` of a hello."""

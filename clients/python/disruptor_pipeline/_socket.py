@@ -1,4 +1,4 @@
-"""From a URL and a token to an open WebSocket."""
+"""From a URL and a token to an open WebSocket, or to a response over HTTP."""
 
 import ipaddress
 import logging
@@ -6,6 +6,7 @@ import re
 import ssl
 from http import HTTPStatus
 from urllib.parse import urljoin, urlsplit
+from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandler, Request
 
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus
@@ -64,14 +65,35 @@ def check_token(token: object) -> str | None:
     raise ServiceError(400, "bad_request", detail, "check where the program reads its token")
 
 
-async def open_socket(url: str, token: str | None, tls: ssl.SSLContext | None) -> Socket:
-    is_plain_ticket = token and PLAIN_TICKET.fullmatch(token)
-    headers = {"Authorization": f"Bearer {token}"} if token and not is_plain_ticket else None
+def authorize(url: str, token: str | None) -> tuple[str, dict[str, str]]:
+    """Return a URL and headers, one of which has the token."""
+    if token and PLAIN_TICKET.fullmatch(token):
+        return f"{url}{'&' if '?' in url else '?'}ticket={token}", {}
+    return url, {"Authorization": f"Bearer {token}"} if token else {}
+
+
+def post(
+    url: str, headers: dict[str, str], body: bytes, tls: ssl.SSLContext | None, timeout_seconds: float
+) -> tuple[int, bytes]:
+    """Return a response's status and body. A `URLError` means that the request hasn't arrived."""
+    # The default opener would follow redirects with the token.
+    opener = OpenerDirector()
+    opener.add_handler(HTTPSHandler(context=tls) if url.startswith("https:") else HTTPHandler())
+    opener.add_handler(ProxyHandler({} if _is_loopback(url) else None))
+    with opener.open(Request(url, body, headers), timeout=timeout_seconds) as response:  # noqa: S310
+        return response.status, response.read()
+
+
+async def open_socket(
+    url: str, token: str | None, tls: ssl.SSLContext | None, redirects: list[str]
+) -> Socket:
+    """Follow redirects, and list them, so that the caller knows them even if it cancels this."""
     for _ in range(MAX_REDIRECTS):
         is_secure = url.startswith("https:")
+        address, headers = authorize(url, token)
         try:
             socket = await _Connect(
-                url.replace("http", "ws", 1) + (f"?ticket={token}" if is_plain_ticket else ""),
+                address.replace("http", "ws", 1),
                 additional_headers=headers,
                 ssl=(tls or True) if is_secure else None,
                 # A proxy would reach its own machine instead of this one.
@@ -94,4 +116,5 @@ async def open_socket(url: str, token: str | None, tls: ssl.SSLContext | None) -
         if response.status_code not in REDIRECTS or (is_secure and target.scheme != "https"):
             raise problem(response.body, response.status_code)
         url = target._replace(query="").geturl()
+        redirects.append(url)
     raise ServiceError(503, "not_leader", f"the servers have redirected {MAX_REDIRECTS} times")
