@@ -31,6 +31,7 @@
  * @property {InputStatus[]} [inputs]
  * @property {ServiceStatus} [service] The service whose log this pipeline is.
  * @property {string} [outputs_of] The service whose output events this pipeline holds.
+ * @property {boolean} [isElsewhere] Whether only other servers have it. The page adds this.
  *
  * @typedef {object} GroupStatus
  * @property {string} name
@@ -53,6 +54,7 @@
  *
  * @typedef {object} ServiceStatus
  * @property {string} phase
+ * @property {{service: string, index: number, count: number}} [partition]
  * @property {number} processed
  * @property {number} committed
  * @property {string} outputs
@@ -113,6 +115,7 @@
  * @property {"alive" | "suspected" | "down" | "left"} state
  * @property {number} since
  * @property {string} version
+ * @property {boolean} remote_standby
  * @property {string[]} leads
  * @property {number} copies
  * @property {number} lag
@@ -283,6 +286,20 @@ export async function readCluster() {
     }
     throw error;
   }
+}
+
+/**
+ * Reads the pipelines that only other servers have, which the overview leaves out.
+ * @param {Overview} overview
+ * @param {Cluster | undefined} cluster
+ * @returns {Promise<PipelineStatus[]>}
+ */
+export async function readElsewhere({ pipelines }, cluster) {
+  const own = new Set(pipelines.map(({ name }) => name));
+  const isElsewhere = (/** @type {{name: string}} */ { name }) => !own.has(name);
+  /** @type {PipelineStatus[]} */
+  const all = cluster?.pipelines.some(isElsewhere) ? await read("/api/v1/disruptor") : [];
+  return all.filter(isElsewhere).map((pipeline) => ({ ...pipeline, isElsewhere: true }));
 }
 
 /** @type {(pipeline: string) => Promise<Topology>} */

@@ -22,13 +22,22 @@ export function linkTo(name, url, pipeline) {
   return url && /^https?:\/\//.test(url) ? make("a", { href: `${url}/${view}` }, name) : name;
 }
 
+/**
+ * Whether a server copies everything from the other site, and never leads.
+ * @param {string} node
+ * @param {Cluster | undefined} cluster
+ */
+export function isRemote(node, cluster) {
+  return cluster?.members.some(({ name, remote_standby }) => name === node && remote_standby);
+}
+
 /** @param {Member} member */
-function memberRow({ name, url, state, since, leads, copies, lag, version }) {
+function memberRow({ name, url, state, since, leads, copies, lag, version, remote_standby }) {
   const level = { alive: "well", suspected: "warning", down: "critical", left: "warning" }[state];
   return make(
     "tr",
     {},
-    make("th", { scope: "row" }, linkTo(name, url)),
+    make("th", { scope: "row" }, linkTo(name, url), remote_standby ? " (remote standby)" : ""),
     make("td", { class: `state ${level}` }, `${state} for ${duration(Math.max(1, since))}`),
     make("td", { class: "number", title: leads.join(", ") }, String(leads.length)),
     make("td", { class: "number" }, String(copies)),
@@ -37,20 +46,28 @@ function memberRow({ name, url, state, since, leads, copies, lag, version }) {
   );
 }
 
-/** @param {Copy["copies"][number]} replica */
-function describeReplica({ node, lag, state = "alive" }) {
+/**
+ * @param {Copy["copies"][number]} replica
+ * @param {Cluster} cluster
+ */
+function describeReplica({ node, lag, state = "alive" }, cluster) {
+  const name = isRemote(node, cluster) ? `remote standby ${node}` : node;
   // A server reports its own lag.
   if (state !== "alive") {
-    return `${node} (${state})`;
+    return `${name} (${state})`;
   }
-  return lag > 0 ? `${node} (${count(lag)} events behind)` : node;
+  return lag > 0 ? `${name} (${count(lag)} events behind)` : name;
 }
 
-/** @param {Copy} copy */
-function copyRow({ name, leader, url, role, copies, voters, problem, warning }) {
+/**
+ * @param {Copy} copy
+ * @param {Cluster} cluster
+ */
+function copyRow({ name, leader, url, role, copies, voters, problem, warning }, cluster) {
   const others = copies.filter((copy) => copy.role === "standby");
   const lead = make("button", { type: "button", class: "needs-admin" }, "Make this server the leader");
-  lead.hidden = role === "leader";
+  const hasReplica = copies.some(({ node }) => node === cluster.node);
+  lead.hidden = role === "leader" || !hasReplica || Boolean(isRemote(cluster.node, cluster));
   lead.addEventListener("click", () => {
     void act(lead, status, async () => {
       await request(`/api/v1/cluster/pipelines/${encodeURIComponent(name)}/promote`, { method: "POST" });
@@ -62,7 +79,7 @@ function copyRow({ name, leader, url, role, copies, voters, problem, warning }) 
     {},
     make("th", { scope: "row" }, make("a", { href: `#/pipelines/${encodeURIComponent(name)}` }, name)),
     make("td", {}, leader ? linkTo(leader, url, name) : "no server"),
-    make("td", { class: "text" }, others.map(describeReplica).join(", ")),
+    make("td", { class: "text" }, others.map((it) => describeReplica(it, cluster)).join(", ")),
     make("td", { class: "text" }, voters.join(", ")),
     make("td", { class: `text ${problem ? "critical" : "warning"}` }, problem ?? warning ?? ""),
     make("td", {}, lead),
@@ -97,7 +114,7 @@ function update(cluster) {
   setText(find("cluster-node", HTMLElement), node);
   if (cluster) {
     replaceRows(members, cluster.members, () => cluster.members.map(memberRow));
-    replaceRows(copies, cluster.pipelines, () => cluster.pipelines.map(copyRow));
+    replaceRows(copies, cluster.pipelines, () => cluster.pipelines.map((it) => copyRow(it, cluster)));
   }
 }
 

@@ -1,7 +1,7 @@
 // The page's views, and their refresh.
 
 import { updateAlerts } from "./alerts.js";
-import { Refused, hasToken, keepToken, readCluster, readOverview } from "./api.js";
+import { Refused, hasToken, keepToken, readCluster, readElsewhere, readOverview } from "./api.js";
 import { cluster } from "./cluster.js";
 import { find, setText } from "./dom.js";
 import { editor } from "./editor.js";
@@ -68,6 +68,7 @@ async function refresh() {
   clearTimeout(timer);
   try {
     const [latest, cluster] = await Promise.all([readOverview(), readCluster()]);
+    latest.pipelines.push(...(await readElsewhere(latest, cluster)));
     // A pipeline that can't be opened reports no events, so all of them would seem new once it is.
     const open = latest.pipelines.filter(({ state, events }) => state !== "unavailable" || events > 0);
     for (const { name, events, stages, groups = [] } of open) {

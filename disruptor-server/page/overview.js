@@ -6,7 +6,7 @@ import { makeSparkline } from "./chart.js";
 import { act, find, make, setText } from "./dom.js";
 import { count, size } from "./figures.js";
 
-/** @import { Alert, Memory, Overview, PipelineStatus } from "./api.js" */
+/** @import { Alert, Copy, Memory, Overview, PipelineStatus } from "./api.js" */
 /** @import { State, View } from "./main.js" */
 /** @typedef {{name: string, state: number, rate: number, waiting: number, disk: number}} Order */
 /** @typedef {ReturnType<typeof makeSparkline>} Sparkline */
@@ -16,6 +16,9 @@ const PAUSE = 10_000;
 
 /** Labels for the sources of embedded pipelines. */
 const SOURCES = { agents: "(agents)", monitor: "(disruptor!)" };
+
+/** The class of a state, by its severity. */
+const LEVELS = ["well", "warning", "critical"];
 
 const body = find("pipelines", HTMLTableSectionElement);
 const filter = find("pipeline-filter", HTMLInputElement);
@@ -30,10 +33,13 @@ let hasNews = true;
 /** When the history was read last. */
 let read = -Infinity;
 
-/** @param {string} name */
-function addRow(name) {
+/**
+ * @param {string} name
+ * @param {boolean} [hasPartitions] Only its partitions have pages.
+ */
+function addRow(name, hasPartitions) {
   const source = make("span", { class: "quiet" });
-  const link = make("a", { href: `#/pipelines/${encodeURIComponent(name)}` }, name);
+  const link = hasPartitions ? name : make("a", { href: `#/pipelines/${encodeURIComponent(name)}` }, name);
   const [published, backlog] = [makeSparkline(), makeSparkline()];
   const [state, rate, waiting, stage] = [
     make("td"),
@@ -55,13 +61,18 @@ function addRow(name) {
   body.append(row);
   /** @type {Order} */
   const order = { name, state: 0, rate: 0, waiting: 0, disk: 0 };
-  return { row, source, state, rate, waiting, stage, disk, published, backlog, order };
+  return { row, source, state, rate, waiting, stage, disk, published, backlog, order, group: name };
 }
 
 /** Sorts and filters the rows. */
 function arrange() {
   const wanted = filter.value.trim().toLowerCase();
-  const sorted = [...rows.values()].sort(({ order: a }, { order: b }) => {
+  const sorted = [...rows.values()].sort((one, other) => {
+    // A service's partitions follow its row, wherever that goes.
+    const [a, b] = [(rows.get(one.group) ?? one).order, (rows.get(other.group) ?? other).order];
+    if (a === b) {
+      return one.order.name.localeCompare(other.order.name, "en", { numeric: true });
+    }
     const [left, right] = [a[sortedBy], b[sortedBy]];
     const difference = left < right ? -1 : Number(left > right);
     return (isDescending ? -difference : difference) || a.name.localeCompare(b.name);
@@ -98,9 +109,10 @@ async function updateHistory() {
  * @param {PipelineStatus} pipeline
  * @param {Alert[]} alerts
  * @param {number | undefined} rate
- * @param {string | undefined} leader Another server that leads the pipeline.
+ * @param {Copy | undefined} copy
  */
-function updateRow({ name, source, service, state, stages, groups = [], disk_bytes }, alerts, rate, leader) {
+function updateRow(pipeline, alerts, rate, copy) {
+  const { name, source, service, state, stages, groups = [], disk_bytes, outputs_of, isElsewhere } = pipeline;
   const shown = rows.get(name) ?? addRow(name);
   rows.set(name, shown);
   const consumers = [
@@ -114,16 +126,56 @@ function updateRow({ name, source, service, state, stages, groups = [], disk_byt
   });
   // The worst alert comes first.
   const alert = alerts.find((alert) => alert.pipeline === name);
-  setText(shown.state, alert ? label(alert) : leader ? `standby, led by ${leader}` : state);
-  shown.state.className = `state ${alert?.level ?? "well"}`;
-  setText(shown.source, source ? ` ${SOURCES[source]}` : service ? " (service)" : "");
+  const partition = service?.partition;
+  const isStandby = copy?.role === "standby" && copy.leader && !isElsewhere;
+  const phase = alert ? label(alert) : partition ? service.phase : isStandby ? "standby" : state;
+  const namesLeader = partition || isElsewhere || (isStandby && !alert);
+  setText(shown.state, copy && namesLeader ? `${phase}, led by ${copy.leader ?? "no server"}` : phase);
+  // This server has no alerts for the others' pipelines.
+  const isDown = isElsewhere && (state === "unavailable" || copy?.problem);
+  const level = LEVELS.indexOf(alert?.level ?? (isDown ? "critical" : "well"));
+  shown.state.className = `state ${LEVELS[level]}`;
+  const kind = source ? ` ${SOURCES[source]}` : service && !partition ? " (service)" : "";
+  setText(shown.source, isElsewhere ? `${kind} (on other servers)` : kind);
+  // A status names no service while its replica is closed, so the row keeps its group.
+  shown.group = partition?.service ?? shown.group;
+  // The outputs follow their log.
+  const log = rows.get(outputs_of ?? name);
+  if (log && log.group !== log.order.name) {
+    shown.group = log.group;
+    shown.row.className = "part";
+  }
   setText(shown.rate, count(rate));
   setText(shown.waiting, consumers.length > 0 ? count(worst.waiting) : "–");
   setText(shown.stage, worst.name && `for ${worst.name}`);
   setText(shown.disk, size(disk_bytes));
-  const severity = { critical: 2, warning: 1 };
-  const level = alert ? severity[alert.level] : 0;
   shown.order = { name, state: level, rate: rate ?? 0, waiting: worst.waiting, disk: disk_bytes ?? 0 };
+}
+
+/**
+ * Shows a service as the sum of its partitions, above them and their outputs.
+ * @param {string} name
+ * @param {number} partitions
+ */
+function updateWhole(name, partitions) {
+  const shown = rows.get(name) ?? addRow(name, true);
+  rows.set(name, shown);
+  const order = { name, state: 0, rate: 0, waiting: 0, disk: 0 };
+  for (const part of rows.values()) {
+    if (part.group === name && part !== shown) {
+      order.state = Math.max(order.state, part.order.state);
+      order.waiting = Math.max(order.waiting, part.order.waiting);
+      order.rate += part.order.rate;
+      order.disk += part.order.disk;
+    }
+  }
+  shown.order = order;
+  setText(shown.source, " (service)");
+  setText(shown.state, partitions === 1 ? "1 partition" : `${partitions} partitions`);
+  shown.state.className = `state ${LEVELS[order.state]}`;
+  setText(shown.rate, count(order.rate));
+  setText(shown.waiting, count(order.waiting));
+  setText(shown.disk, size(order.disk));
 }
 
 /** @param {Memory} memory */
@@ -158,24 +210,27 @@ function update({ pipelines, alerts, rates, cluster, memory, disk }) {
     updateMemory(memory);
   }
   if (disk) {
-    updateDisk(disk, pipelines);
+    updateDisk(disk, pipelines.filter(({ isElsewhere }) => !isElsewhere));
   }
   const names = new Set(pipelines.map(({ name }) => name));
+  const partitions = pipelines.flatMap(({ service }) => service?.partition ?? []);
+  const services = new Map(partitions.map(({ service, count }) => [service, count]));
   for (const [name, { row }] of rows) {
-    if (!names.has(name)) {
+    if (!names.has(name) && !services.has(name)) {
       row.remove();
       rows.delete(name);
     }
   }
   hasNews ||= pipelines.some(({ name }) => !rows.has(name));
-  const copies = cluster?.pipelines.filter(({ role }) => role === "standby") ?? [];
   for (const pipeline of pipelines) {
-    const leader = copies.find(({ name }) => name === pipeline.name)?.leader;
-    updateRow(pipeline, alerts, rates.get(pipeline.name), leader ?? undefined);
+    const copy = cluster?.pipelines.find(({ name }) => name === pipeline.name);
+    updateRow(pipeline, alerts, rates.get(pipeline.name), copy);
   }
+  services.forEach((partitions, name) => updateWhole(name, partitions));
   const total = pipelines.reduce((sum, { name }) => sum + (rates.get(name) ?? 0), 0);
   const all = pipelines.length === 1 ? "1 pipeline" : `${pipelines.length} pipelines`;
-  const well = alerts.length === 0 ? ". All is well." : "";
+  const isWell = alerts.length === 0 && rows.values().every(({ order }) => order.state === 0);
+  const well = isWell ? ". All is well." : "";
   setText(
     find("summary", HTMLElement),
     pipelines.length > 0 ? `${all}, ${count(total)} events/s${well}` : "",

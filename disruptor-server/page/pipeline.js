@@ -178,19 +178,20 @@ function findWorst({ stages, groups = [] }, alerts) {
 /**
  * Says that another server leads the pipeline: its stages run there.
  * @param {Copy | undefined} copy
+ * @param {boolean | undefined} isElsewhere
  */
-function showCopy(copy) {
+function showCopy(copy, isElsewhere) {
   const notice = find("copy", HTMLElement);
   notice.hidden = !copy;
   const leader = copy?.leader ?? "";
-  const shown = `${copy?.name}/${leader}`;
+  const shown = `${copy?.name}/${leader}/${isElsewhere}`;
   if (copy && notice.dataset.shown !== shown) {
     notice.dataset.shown = shown;
     const link = leader ? linkTo(leader, copy.url, copy.name) : "No server";
     notice.replaceChildren(
-      "This is a standby replica. ",
+      isElsewhere ? "Only other servers have replicas. " : "This is a standby replica. ",
       link,
-      " leads the pipeline: see its stages and groups there.",
+      ` leads the pipeline: see its ${isElsewhere ? "alerts" : "stages and groups"} there.`,
     );
   }
 }
@@ -203,9 +204,9 @@ function update({ pipelines, alerts, rates, cluster }) {
   find("pipeline-parts", HTMLElement).hidden = !isThere && own.length === 0;
   const [worst] = own;
   const copy = cluster?.pipelines.find((copy) => copy.name === name && copy.role === "standby");
-  showCopy(copy);
+  showCopy(copy, pipeline?.isElsewhere);
   const phase = pipeline?.service?.phase ?? pipeline?.state;
-  const usual = copy ? "standby" : (phase ?? "There is no such pipeline.");
+  const usual = copy && !pipeline?.isElsewhere ? "standby" : (phase ?? "There is no such pipeline.");
   setText(state, worst ? label(worst) : usual);
   state.className = `state ${worst?.level ?? (pipeline ? "well" : "critical")}`;
   if (!pipeline) {

@@ -1,6 +1,7 @@
 // A service: its phase, recovery and snapshots, and the form for calls and queries.
 
 import { Refused, address, readContract, request } from "./api.js";
+import { isRemote } from "./cluster.js";
 import { act, find, make, setText } from "./dom.js";
 import { examplesOf } from "./examples.js";
 import { count, duration, moment } from "./figures.js";
@@ -52,14 +53,15 @@ export function updateService({ name: pipeline, service, outputs_of: owner }, cl
   showServers(service, cluster);
   showBuilds(service);
   offerQueries(service.queries ?? []);
-  const { phase, processed, committed, version, timers, sessions, recovery, skips } = service;
+  const { phase, processed, committed, version, timers, sessions, recovery, skips, partition } = service;
   void loadContract(JSON.stringify([name, phase, version, service.queries]));
   const doing = recovery
     ? `The service is replaying the log from ${recovery.from} to ${recovery.to}, and is at ${processed}.`
     : `The service has applied ${processed} of ${committed} log entries.`;
   const skipped = skips.length > 0 ? ` Skipped inputs: ${skips.join(", ")}.` : "";
   const open = `Timers: ${count(timers)}.${sessions ? ` Open sessions: ${count(sessions)}.` : ""}`;
-  setText(summary, `Phase: ${phase}. Version: ${version}. ${open} ${doing}${skipped}`);
+  const part = partition ? `One of the ${partition.count} partitions of ${partition.service}. ` : "";
+  setText(summary, `${part}Phase: ${phase}. Version: ${version}. ${open} ${doing}${skipped}`);
   progress.hidden = !recovery;
   progress.value = recovery?.progress ?? 0;
   link(outputs, service.outputs);
@@ -92,7 +94,8 @@ function showServers({ connections = 0 }, cluster) {
     if (state !== "alive") {
       return `${node}: ${state}.`;
     }
-    return node === own?.leader ? `${node}: leader.` : `${node}: standby, ${count(lag)} entries behind.`;
+    const role = isRemote(node, cluster) ? "remote standby" : "standby";
+    return node === own?.leader ? `${node}: leader.` : `${node}: ${role}, ${count(lag)} entries behind.`;
   });
   showLines(find("service-replicas", HTMLElement), lines);
 }

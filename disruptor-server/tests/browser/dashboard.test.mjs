@@ -445,6 +445,67 @@ describe("dashboard", { concurrency: 4 }, () => {
     }
   });
 
+  it("a service's partitions stay below its row, however the table is sorted", () =>
+    withServer(
+      { pipelines: [{ name: "bank-1a" }] },
+      async (tab, server) => {
+        const parts = [0, 1, 2, 3, 4, 5].flatMap((index) => [`bank-${index}`, `bank-${index}-outputs`]);
+        const service = ["bank (service)", ...parts];
+        await tab.see("#pipelines tr", "6 partitions");
+        await tab.click("th button", "Pipeline");
+        await tab.until("#pipelines th", (names) => names.join() === [...service, "bank-1a"].join());
+        await tab.click("th button", "Pipeline");
+        await tab.until("#pipelines th", (names) => names.join() === ["bank-1a", ...service].join());
+        assert.deepEqual(await tab.texts("#pipelines .part th"), parts);
+        await tab.until("#pipelines .state", (states) => states.filter((it) => it === "live").length === 6);
+        await tab.checkLayout();
+        await tab.page.goto(`${server.url}/#/pipelines/bank-4`);
+        await tab.see("#service-summary", "One of the 6 partitions of bank. Phase: live.");
+      },
+      { example: "bank" },
+    ));
+
+  it("a server shows the pipelines that only others have, and marks a remote standby", async () => {
+    const names = ["node-0", "node-1", "node-2", "node-3"];
+    const peers = (await Promise.all(names.map(async (it) => `${it}=127.0.0.1:${await freePort()}`))).join();
+    const config = {
+      server: { cluster: { balance: false } },
+      pipelines: [{ name: "bank", replicas: 3 }],
+    };
+    const start = (/** @type {string[]} */ ...words) => Server.start(config, {}, words, "bank");
+    const servers = await Promise.all([
+      ...names.map((it) => start("--node", it, "--peers", peers)),
+      start("--node", "far", "--peers", `far=127.0.0.1:${await freePort()},${peers}`, "--second-site"),
+    ]);
+    try {
+      const tab = await Tab.open(browser, `${servers[0]?.url}`);
+      const states = "#pipelines .part .state";
+      const isLed = (/** @type {string} */ state) => /^(live|standby), led by node-\d$/.test(state);
+      await tab.until(states, (all) => all.filter(isLed).length === 6);
+      const row = await tab.see("#pipelines .part th", "(on other servers)");
+      const [absent = ""] = row.split(" ");
+      await tab.click("#pipelines a", absent);
+      await tab.see("#copy", "Only other servers have replicas. node-");
+      await tab.see("#state", "live");
+      await tab.see("#graph", "book");
+      await tab.see("#service-replicas", "far: remote standby");
+      await tab.page.select("#call-name", "total");
+      await tab.click("#call button", "Query");
+      await tab.see("#call-status", '"reply":0');
+      await tab.click("#cluster-link");
+      await tab.see("#members th", "far (remote standby)");
+      await tab.see("#copies td", "remote standby far");
+      assert.deepEqual(await tab.texts(`#copies tr:has(th [href$=${absent}]) button`), []);
+      await tab.click("nav a", "Pipelines");
+      await Promise.all(servers.slice(1).map((server) => server.kill()));
+      await tab.see(`#pipelines .part:has([href$=${absent}]) .critical`, "led by no server");
+      await tab.see("#pipelines .critical", "6 partitions");
+      await tab.close();
+    } finally {
+      await Promise.all(servers.map((server) => server.stop()));
+    }
+  });
+
   it("a cluster: who leads what, and what to do while a server is down", async () => {
     const peers = `node-0=127.0.0.1:${await freePort()},node-1=127.0.0.1:${await freePort()}`;
     const [first, second] = await Promise.all(
