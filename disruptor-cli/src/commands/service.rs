@@ -191,7 +191,11 @@ impl Service {
         let client = client::connect(shared)?;
         // The reply stays raw JSON, so that large numbers keep all their digits.
         let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), shared.output, &reply);
-        if let Self::Status { name } | Self::Restart { name } | Self::Snapshot { name } | Self::Upgrade { name, .. } = &self {
+        if let Self::Status { name }
+        | Self::Restart { name }
+        | Self::Snapshot { name }
+        | Self::Upgrade { name, .. } = &self
+        {
             // The request to the whole service then reports why it has failed.
             let partitions = client.service(name).partitions().unwrap_or_default();
             if !partitions.is_empty() {

@@ -90,10 +90,11 @@ fn client_of(server: &Server) -> Client {
 
 /// The servers `n0` to `n2` found the cluster. Those from `second_site` on are at the second site.
 struct Cluster {
+    /// These stop before their directories are removed.
+    running: BTreeMap<usize, Server>,
     scratch: TempDir,
     ports: Vec<u16>,
     second_site: usize,
-    running: BTreeMap<usize, Server>,
 }
 
 impl Cluster {
@@ -162,7 +163,8 @@ fn a_service_with_partitions_is_one_service_on_one_server() {
         }
         assert_eq!(ids.len(), 30);
         wait_for_payments(&client, 30);
-        let refused = (0..4).filter_map(|it| client.service(format!("bank-{it}")).call::<u64>(&payment(0)).err());
+        let refused =
+            (0..4).filter_map(|it| client.service(format!("bank-{it}")).call::<u64>(&payment(0)).err());
         assert_eq!(Vec::from_iter(refused.map(|it| it.code())), [Some(Code::InvalidInput); 3]);
         assert_eq!(bank.skip(0).expect_err("it names no partition").code(), Some(Code::Partitioned));
         let table = run(&server, &["--token", secret, "service", "snapshot", "bank"]).expect("taken");
@@ -174,7 +176,10 @@ fn a_service_with_partitions_is_one_service_on_one_server() {
             assert!(error.contains("was created with 4 partitions"), "{error}");
         }
         let server = with_bank(builder(), 4).start().expect("started");
-        wait_for_payments(&Client::builder(server.address().to_string()).token(secret).build().expect("built"), 31);
+        wait_for_payments(
+            &Client::builder(server.address().to_string()).token(secret).build().expect("built"),
+            31,
+        );
     });
 }
 
@@ -217,7 +222,9 @@ fn replicas_move_under_load_and_every_server_takes_every_request() {
         });
         until("the voters have changed", || cluster.voters(0).values().all(|it| *it == ["n1", "n2", "n3"]));
         wait_for_payments(&client, payments);
-        let outputs = |node| ["bank-0-outputs", "bank-1-outputs"].map(|it| cluster.run(node, &["event", "read", it, "--data"]));
+        let outputs = |node| {
+            ["bank-0-outputs", "bank-1-outputs"].map(|it| cluster.run(node, &["event", "read", it, "--data"]))
+        };
         assert_eq!(outputs(3).concat().lines().count() as u64, payments);
         assert_eq!(outputs(0), outputs(3));
 
@@ -229,7 +236,8 @@ fn replicas_move_under_load_and_every_server_takes_every_request() {
         let mut restore = Command::new(env!("CARGO_BIN_EXE_disruptor"));
         let output = restore.args(["restore", from, "--data", to, "--local"]).output().expect("the program");
         assert!(output.status.success(), "{}", errors(&output));
-        let single = with_bank(Server::builder().data(&restored), Cluster::PARTITIONS).start().expect("started");
+        let single =
+            with_bank(Server::builder().data(&restored), Cluster::PARTITIONS).start().expect("started");
         wait_for_payments(&client_of(&single), payments);
     });
 }
@@ -240,7 +248,9 @@ fn streams_spread_and_route_to_each_other() {
         let mut cluster = Cluster::new(6);
         wait_for_payments(&cluster.client(0), 0);
         (3..6).for_each(|node| cluster.start(node));
-        until("all servers vote", || cluster.client(0).rebalance_plan(&["n3".into(), "n4".into(), "n5".into()]).is_ok());
+        until("all servers vote", || {
+            cluster.client(0).rebalance_plan(&["n3".into(), "n4".into(), "n5".into()]).is_ok()
+        });
         let create = |definition: Value| {
             let file = cluster.scratch.path().join("definition.json");
             fs::write(&file, definition.to_string()).expect("written");
@@ -253,8 +263,11 @@ fn streams_spread_and_route_to_each_other() {
         eventually(|| create(json!({"name": "target", "replicas": 3})));
         cluster.run(0, &["event", "publish", "source", "7", "--id", "1"]);
         cluster.run(2, &["cluster", "rebalance"]);
-        until("the event arrives", || (0..6).all(|node| cluster.run(node, &["event", "read", "target", "--data"]) == "7\n"));
-        let replicas = |node| ["bank-0", "bank-1", "source", "target"].iter().filter(|it| cluster.has(node, it)).count();
+        until("the event arrives", || {
+            (0..6).all(|node| cluster.run(node, &["event", "read", "target", "--data"]) == "7\n")
+        });
+        let replicas =
+            |node| ["bank-0", "bank-1", "source", "target"].iter().filter(|it| cluster.has(node, it)).count();
         until("each server has two replicas", || (0..6).all(|node| replicas(node) == 2));
         let members = cluster.client(4).cluster().expect("a cluster").members;
         assert!(members.iter().all(|it| it.leads.len() <= 1), "{members:?}");
@@ -272,7 +285,9 @@ fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
         let first_site = cluster.client(0);
         wait_for_payments(&first_site, 0);
         (3..5).for_each(|node| cluster.start(node));
-        (0..10).for_each(|number| drop(first_site.service("bank").call::<u64>(&payment(number)).expect("a reply")));
+        (0..10).for_each(|number| {
+            drop(first_site.service("bank").call::<u64>(&payment(number)).expect("a reply"))
+        });
         wait_for_payments(&first_site, 10);
         let is_standby = |client: &Client, name: &str| {
             client.cluster().is_ok_and(|it| it.members.iter().any(|it| it.name == name && it.remote_standby))
@@ -281,7 +296,7 @@ fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
         let stale = ["service", "query", "bank", "\"bank\"", "--key", "bank", "--stale"];
         until("they have copied all", || (3..5).all(|node| cluster.run(node, &stale).contains("-10")));
         assert!(cluster.voters(0).values().all(|it| *it == ["n0", "n1", "n2"]));
-        assert!(run(&cluster.running[&3], &["check"]).is_ok());
+        cluster.run(3, &["check"]);
 
         (0..3).for_each(|node| cluster.stop(node));
         assert!(cluster.run(3, &stale).contains("-10"));

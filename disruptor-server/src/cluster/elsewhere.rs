@@ -40,7 +40,12 @@ pub(crate) struct Elsewhere {
 
 impl Elsewhere {
     pub(super) fn new(raft: &Arc<Raft>, replicas: &Arc<Replicas>) -> Self {
-        Self { raft: raft.clone(), replicas: replicas.clone(), list: Mutex::default(), reports: Mutex::default() }
+        Self {
+            raft: raft.clone(),
+            replicas: replicas.clone(),
+            list: Mutex::default(),
+            reports: Mutex::default(),
+        }
     }
 
     pub(super) fn set_list(&self, list: &Arc<List>) {

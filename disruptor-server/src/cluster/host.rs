@@ -59,10 +59,7 @@ impl Program {
         user: Arc<()>,
     ) -> Self {
         Self {
-            service: definition
-                .service
-                .as_ref()
-                .and_then(|name| pipelines.services().get(name).cloned()),
+            service: definition.service.as_ref().and_then(|name| pipelines.services().get(name).cloned()),
             pipelines: pipelines.clone(),
             fitness: fitness.clone(),
             definition,

@@ -129,7 +129,8 @@ impl Cluster {
         let mut all = Vec::new();
         for (holder, names) in by_holder {
             let request = requests::Request::Statuses(names.clone());
-            let json = holder.and_then(|holder| request.ask::<String>(&self.raft, &holder, 4 * INTERVAL).ok());
+            let json =
+                holder.and_then(|holder| request.ask::<String>(&self.raft, &holder, 4 * INTERVAL).ok());
             let reported = json.and_then(|json| serde_json::from_str::<Vec<_>>(&json).ok());
             all.extend(reported.unwrap_or_else(|| names.into_iter().map(closed_status).collect()));
         }

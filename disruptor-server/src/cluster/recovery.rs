@@ -25,10 +25,14 @@ impl Cluster {
         self.replicas.ensure_running()?;
         let mut plan = self.raft.plan_recovery(lost)?;
         for server in self.other_holders(&plan.lost) {
-            let theirs: RecoveryPlan = self.ask_survivor(&server, &Request::PlanRecovery(plan.lost.clone()))?;
+            let theirs: RecoveryPlan =
+                self.ask_survivor(&server, &Request::PlanRecovery(plan.lost.clone()))?;
             plan.has_closed |= theirs.has_closed;
             let known = Vec::from_iter(plan.survivors.iter().map(|it| it.name.clone()));
             plan.survivors.extend(theirs.survivors.into_iter().filter(|it| !known.contains(&it.name)));
+        }
+        if plan.survivors.is_empty() && !plan.has_closed {
+            self.check_all_have_survivors(&plan.lost)?;
         }
         Ok(plan)
     }
@@ -55,7 +59,11 @@ impl Cluster {
                 break;
             }
             for Recovered { name, node, .. } in &recovered {
-                let what = if name.is_empty() { "the pipeline list".to_owned() } else { format!("pipeline `{name}`") };
+                let what = if name.is_empty() {
+                    "the pipeline list".to_owned()
+                } else {
+                    format!("pipeline `{name}`")
+                };
                 log(format_args!("{what}: recovered from the replica on `{node}`"));
             }
             all.extend(recovered);
@@ -73,8 +81,12 @@ impl Cluster {
         let reports = self.elsewhere.survey();
         let list = self.elsewhere.list();
         // Without a leader, this server may not have read the list since its start.
-        let is_foreign = |name: &String| !self.replicas.has(name) && list.get(name).is_none_or(|it| !it.servers.is_empty());
-        let holders = reports.iter().filter(|(server, reports)| !lost.contains(server) && reports.keys().any(is_foreign));
+        let is_foreign = |name: &String| {
+            !self.replicas.has(name) && list.get(name).is_none_or(|it| !it.servers.is_empty())
+        };
+        let holders = reports
+            .iter()
+            .filter(|(server, reports)| !lost.contains(server) && reports.keys().any(is_foreign));
         holders.map(|(server, _)| server.clone()).collect()
     }
 
@@ -84,7 +96,7 @@ impl Cluster {
         response.map_err(|reason| Refusal::Later(Problem::new(reason)))
     }
 
-    pub(crate) fn check_all_have_survivors(&self, lost: &[String]) -> Result {
+    fn check_all_have_survivors(&self, lost: &[String]) -> Result {
         let mut orphans = self.elsewhere.names();
         let list = self.elsewhere.list();
         orphans.retain(|name| {
@@ -94,7 +106,8 @@ impl Cluster {
         if orphans.is_empty() {
             return Ok(());
         }
-        let text = format!("only the lost servers had `{}`; all other pipelines continue", orphans.join("`, `"));
+        let text =
+            format!("only the lost servers had `{}`; all other pipelines continue", orphans.join("`, `"));
         let help = "start one of their servers, or delete these pipelines and restore them from a backup";
         Err(Refusal::Conflict(Problem::new(text).help(help)))
     }

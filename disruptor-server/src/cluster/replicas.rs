@@ -158,7 +158,10 @@ impl Replicas {
     /// Returns how long ago this replica was last known to have all that its leader had.
     pub(crate) fn lag_time(&self, name: &str) -> Duration {
         let is_current = self.status(name).is_some_and(|it| it.leader.is_some() && it.lag == 0);
-        lock(&self.table).get(name).filter(|_| !is_current).map_or(Duration::ZERO, |it| it.lag_mark.1.elapsed())
+        lock(&self.table)
+            .get(name)
+            .filter(|_| !is_current)
+            .map_or(Duration::ZERO, |it| it.lag_mark.1.elapsed())
     }
 
     pub(super) fn is_promoted(&self, name: &str) -> bool {
@@ -201,8 +204,14 @@ impl Replicas {
 
     /// Adds a replica, without starting it.
     pub(super) fn add(&self, name: &str, record: Record) {
-        let replica =
-            Replica { record, is_saved: false, is_deleted: false, lag_mark: (0, Instant::now()), replication: None, user: Weak::new() };
+        let replica = Replica {
+            record,
+            is_saved: false,
+            is_deleted: false,
+            lag_mark: (0, Instant::now()),
+            replication: None,
+            user: Weak::new(),
+        };
         assert!(lock(&self.table).insert(name.to_owned(), replica).is_none(), "a name has one replica");
     }
 

@@ -11,8 +11,8 @@ use disruptor_engine::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, Raft, one_line};
 use super::placement::LEAD_TIMEOUT;
+use super::{Cluster, Raft, one_line};
 use crate::observe::closed_status;
 use crate::pipeline::Delivery;
 use crate::pipelines::Refusal;
@@ -135,11 +135,15 @@ impl Cluster {
             Request::Movable => encode(&self.leaders.offer()),
             Request::Replicas => encode(&self.own_reports()),
             Request::Statuses(names) => {
-                let status = |name: String| self.pipelines.get(&name).map_or_else(|| closed_status(name), |it| it.pipeline.report());
+                let status = |name: String| {
+                    self.pipelines.get(&name).map_or_else(|| closed_status(name), |it| it.pipeline.report())
+                };
                 encode(&serde_json::to_string(&Vec::from_iter(names.into_iter().map(status))).ok()?)
             }
             Request::Lead(name) => encode(&self.leaders.take(name, LEAD_TIMEOUT)),
-            Request::PlanRecovery(lost) => encode(&self.raft.plan_recovery(Some(&lost)).map_err(|it| it.to_string())),
+            Request::PlanRecovery(lost) => {
+                encode(&self.raft.plan_recovery(Some(&lost)).map_err(|it| it.to_string()))
+            }
             Request::Recover(lost) => encode(&self.recover_own(&lost).map_err(|it| one_line(&it.problems()))),
             Request::Clock => encode(&SystemTime::now()),
         })

@@ -14,7 +14,9 @@ use disruptor_engine::files;
 
 use super::record::{DELETED, Record};
 use super::service::Keeper;
-use super::{Cluster, Elsewhere, INTERVAL, Leaders, ListClient, Outputs, Raft, Replicas, Warnings, one_line, relay};
+use super::{
+    Cluster, Elsewhere, INTERVAL, Leaders, ListClient, Outputs, Raft, Replicas, Warnings, one_line, relay,
+};
 use crate::pipeline::BoxError;
 use crate::pipelines::{Pipelines, is_replica};
 use crate::settings::ClusterSettings;

@@ -61,8 +61,12 @@ impl Cluster {
         if !self.misplaced().is_empty() {
             all.push("some pipelines aren't on as many servers as their `replicas` say; run `disruptor cluster rebalance`".to_owned());
         }
-        let is_async = |it: &Listing| definition_of(&it.definition).is_ok_and(|it| it.consistency == Some(Consistency::Async));
-        if list.remote_standbys().is_empty() && list.iter().any(|(_, it)| it.definition.contains("async") && is_async(it)) {
+        let is_async = |it: &Listing| {
+            definition_of(&it.definition).is_ok_and(|it| it.consistency == Some(Consistency::Async))
+        };
+        if list.remote_standbys().is_empty()
+            && list.iter().any(|(_, it)| it.definition.contains("async") && is_async(it))
+        {
             all.push(
                 "a pipeline has `consistency: async`, but the cluster has no remote standby; start a server with \
                  `--second-site`, or choose `quorum`".to_owned(),
@@ -71,7 +75,11 @@ impl Cluster {
         let reports = self.elsewhere.reports();
         for standby in list.remote_standbys() {
             let own = (standby == self.node()).then(|| self.own_reports());
-            if own.as_ref().or(reports.get(standby)).is_some_and(|it| it.values().any(|it| it.lag_time >= MAX_LAG)) {
+            if own
+                .as_ref()
+                .or(reports.get(standby))
+                .is_some_and(|it| it.values().any(|it| it.lag_time >= MAX_LAG))
+            {
                 all.push(format!(
                     "the remote standby `{standby}` is more than {} s behind, which the loss of the other site \
                      would lose; check its link and its disk, and see `disruptor cluster lag`",

@@ -165,7 +165,8 @@ impl Access {
             return true;
         }
         if let Some(host) = app.pipelines.services().owner_of(name).filter(|host| host.partition.is_some())
-            && (grant.covers(&host.service) || host.name != name && grant.covers(&services::outputs_name(&host.service)))
+            && (grant.covers(&host.service)
+                || host.name != name && grant.covers(&services::outputs_name(&host.service)))
         {
             return true;
         }

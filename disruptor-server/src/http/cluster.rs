@@ -198,7 +198,9 @@ async fn run_command(
     cluster.replicas.ensure_running()?;
     if cluster.elsewhere.has(&pipeline) {
         let detail = format!("this server has no replica of `{pipeline}`");
-        return Err(ApiError::conflict(detail).help("send this to one of its `voters` in GET /api/v1/cluster"));
+        return Err(
+            ApiError::conflict(detail).help("send this to one of its `voters` in GET /api/v1/cluster")
+        );
     }
     let shared = Arc::clone(&cluster);
     let name = pipeline.clone();

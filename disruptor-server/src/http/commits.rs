@@ -43,8 +43,7 @@ pub(super) async fn make_linearizable(app: &App, hosted: &Hosted) -> Result {
     }
     let end = cluster.read_index(log).await.map_err(unconfirmed)?.0 + 1;
     // Each server derives a service's outputs from the service's log.
-    let service =
-        if log == definition.name { None } else { app.pipelines.services().get(log).cloned() };
+    let service = if log == definition.name { None } else { app.pipelines.services().get(log).cloned() };
     let reached =
         || service.as_ref().map_or_else(|| hosted.pipeline.stream().committed(), |it| it.status().processed);
     if poll_until(TIMEOUT, POLL_INTERVAL, || reached() >= end).await {

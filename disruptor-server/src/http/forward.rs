@@ -149,7 +149,10 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
             Ok(None) => {}
             Ok(Some(holder)) => return Some(holder.detour(rule.served_by, method, uri, headers)),
             // The handler can delete a pipeline whose servers are all lost.
-            Err(_) if method == Method::DELETE && uri.path().ends_with(name) && rule.served_by == ServedBy::Any => {}
+            Err(_)
+                if method == Method::DELETE
+                    && uri.path().ends_with(name)
+                    && rule.served_by == ServedBy::Any => {}
             Err(failure) => return Some(Detour::Respond(failure.into_response())),
         }
     }
@@ -251,14 +254,23 @@ impl Leader {
         }
         match cluster.elsewhere.holder(pipeline).filter(|_| !headers.contains_key(FORWARDED_FOR)) {
             Some(node) => Self::holder(cluster, pipeline, node).map(Some),
-            None => Err(ApiError::later(format!("`{}` has no replica of `{pipeline}`, and reaches no server that has one", cluster.node()))),
+            None => Err(ApiError::later(format!(
+                "`{}` has no replica of `{pipeline}`, and reaches no server that has one",
+                cluster.node()
+            ))),
         }
     }
 
     pub(super) fn holder(cluster: &Arc<Cluster>, pipeline: &str, node: String) -> Result<Self> {
         let url = cluster.raft.url_of(&node).ok_or_else(|| ApiError::later(format!("`{node}` is down")))?;
         let url = reachable_url(cluster, &node, &url);
-        Ok(Self { cluster: Arc::clone(cluster), pipeline: pipeline.to_owned(), node, url, is_any_holder: true })
+        Ok(Self {
+            cluster: Arc::clone(cluster),
+            pipeline: pipeline.to_owned(),
+            node,
+            url,
+            is_any_holder: true,
+        })
     }
 
     /// Finds the server to forward a request with these headers to. Returns `None` if this server leads the

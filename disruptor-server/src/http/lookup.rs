@@ -27,7 +27,8 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>> {
 fn explain_absence(app: &App, name: &str) -> ApiError {
     let names = app.pipelines.services().pipelines_of(name);
     if !names.is_empty() {
-        let help = format!("send this request to one of them, from `{}` to `{}`", names[0], names[names.len() - 1]);
+        let help =
+            format!("send this request to one of them, from `{}` to `{}`", names[0], names[names.len() - 1]);
         let detail = format!("`{name}` has {} partitions", names.len());
         return ApiError::bad_request(detail).code(Code::Partitioned).known(names).help(help);
     }

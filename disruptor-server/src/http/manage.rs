@@ -18,9 +18,9 @@ use disruptor_engine::config::{Document, Format};
 
 use super::Shared;
 use super::access::{Access, Caller};
-use super::forward::{self, Leader};
 use super::blocking::{blocking, wait_for_replicated_notes};
 use super::extract::{Path, Payload};
+use super::forward::{self, Leader};
 use super::headers::media_type;
 use super::lookup::{find, find_as_leader};
 use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_service};

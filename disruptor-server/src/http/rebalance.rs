@@ -37,7 +37,10 @@ impl RebalanceQuery {
     params(RebalanceQuery),
     responses((status = 200, description = "The moves, in order", body = Vec<Move>)),
 )]
-pub(super) async fn plan_rebalance(State(app): State<Shared>, Query(query): Query<RebalanceQuery>) -> Result<Response> {
+pub(super) async fn plan_rebalance(
+    State(app): State<Shared>,
+    Query(query): Query<RebalanceQuery>,
+) -> Result<Response> {
     let cluster = cluster(&app)?;
     Ok(json(&blocking(move || cluster.plan_rebalance(&query.without())).await??))
 }
@@ -52,7 +55,10 @@ pub(super) async fn plan_rebalance(State(app): State<Shared>, Query(query): Quer
     params(RebalanceQuery),
     responses((status = 200, description = "The moves that remain, in order", body = Vec<Move>)),
 )]
-pub(super) async fn rebalance(State(app): State<Shared>, Query(query): Query<RebalanceQuery>) -> Result<Response> {
+pub(super) async fn rebalance(
+    State(app): State<Shared>,
+    Query(query): Query<RebalanceQuery>,
+) -> Result<Response> {
     let cluster = cluster(&app)?;
     Ok(json(&blocking(move || cluster.rebalance(&query.without())).await??))
 }

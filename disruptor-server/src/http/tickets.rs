@@ -107,8 +107,11 @@ fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result {
     if query.subject.is_some() || query.connect == Some(true) {
         let whole = services.whole(pipeline);
         if whole != pipeline {
-            let failure = ApiError::bad_request(format!("`{pipeline}` is a partition of the service `{whole}`"));
-            return Err(failure.help(format!("create the ticket for `{whole}`: it is valid for all partitions")));
+            let failure =
+                ApiError::bad_request(format!("`{pipeline}` is a partition of the service `{whole}`"));
+            return Err(
+                failure.help(format!("create the ticket for `{whole}`: it is valid for all partitions"))
+            );
         }
         if services.partitions(pipeline).is_some() {
             return Ok(());

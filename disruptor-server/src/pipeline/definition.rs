@@ -20,7 +20,8 @@ pub(crate) fn problems(definition: &Definition) -> Vec<Problem> {
     if let Some(replicas) = definition.replicas {
         if replicas < 3 {
             let text = format!("with {replicas} replicas, the loss of one server would stop the pipeline");
-            problems.push(Problem::new(text).at("/replicas").help("choose at least 3, or `consistency: local`"));
+            problems
+                .push(Problem::new(text).at("/replicas").help("choose at least 3, or `consistency: local`"));
         } else if definition.consistency == Some(disruptor_api::Consistency::Local) {
             let text = "a local pipeline has no replicas";
             problems.push(Problem::new(text).at("/replicas").help("remove `replicas`, or `consistency`"));

@@ -35,8 +35,8 @@ use tokio::sync::Semaphore;
 
 use self::capacity::Capacity;
 use self::opening::Unopened;
-use crate::services::Services;
 use crate::pipeline::{Pipeline, STREAM, StageKinds, is_deleted, remove_leftovers, witness};
+use crate::services::Services;
 use crate::stages::crashes::CrashWatch;
 use crate::util::lock;
 pub(crate) use directory_lock::DirectoryLock;

@@ -81,7 +81,8 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds)> {
     }
     add_pipelines(&mut config, builder, &kinds)?;
     let is_cluster = config.server.cluster.is_some();
-    let of_partitions = Vec::from_iter(config.defined.iter().flat_map(|name| kinds.services.pipelines_of(name)));
+    let of_partitions =
+        Vec::from_iter(config.defined.iter().flat_map(|name| kinds.services.pipelines_of(name)));
     config.defined.extend(of_partitions);
     // Also add the two pipelines that each service needs: its log and its outputs.
     kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
@@ -165,7 +166,8 @@ pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) 
 /// would replay unrelated events as calls, or would miss its real log and start with an empty state.
 pub(super) fn check_service_directories(builder: &Builder) -> Result {
     for host in builder.kinds.services.all() {
-        host.check_partitions(|name| read_definition(&builder.data.join(name)).ok()).map_err(|it| vec![it])?;
+        host.check_partitions(|name| read_definition(&builder.data.join(name)).ok())
+            .map_err(|it| vec![it])?;
         let service = &host.name;
         let log_directory = builder.data.join(service);
         let outputs_directory = builder.data.join(outputs_name(service));

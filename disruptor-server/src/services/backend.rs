@@ -11,8 +11,8 @@ use disruptor_engine::{Stream, WaitStrategy};
 use disruptor_runtime::{Monitor, Sequence};
 use disruptor_service::__private::{Hello, RenewLease, WriteJson};
 use disruptor_service::{
-    CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Partition, Phase, Service,
-    StageInfo, Status,
+    CallError, Caller, Channels, Declaration, Error, Failure, FailureKind, Isolation, Partition, Phase,
+    Service, StageInfo, Status,
 };
 use disruptor_topology::Topology;
 use futures_util::future::BoxFuture;

@@ -107,7 +107,10 @@ fn check_service(ServiceHost { service, partition, backend, .. }: &ServiceHost) 
         (format!("the service `{service}` is already running"), help.to_owned())
     } else if backend.has_partition_key() && partition.is_none() {
         let help = "call `partitions` on its builder, with a number that can't change later";
-        (format!("the service `{service}` declares `partition`, but no number of partitions"), help.to_owned())
+        (
+            format!("the service `{service}` declares `partition`, but no number of partitions"),
+            help.to_owned(),
+        )
     } else {
         return None;
     };
@@ -131,7 +134,8 @@ impl Services {
     /// Checks the services, and connects the channels between them. Fails if a name is invalid, if two
     /// services would share a pipeline, if a service already runs, or if a channel can't be connected.
     pub(crate) fn new(added: &[(String, Arc<dyn Backend>)]) -> Result<Self, Vec<Problem>> {
-        let added = Vec::from_iter(added.iter().map(|(name, it)| Arc::new(ServiceHost::new(name, it.clone()))));
+        let added =
+            Vec::from_iter(added.iter().map(|(name, it)| Arc::new(ServiceHost::new(name, it.clone()))));
         let mut problems = Vec::new();
         let mut needed = BTreeSet::new();
         let mut partitioned = BTreeMap::<_, Vec<_>>::new();

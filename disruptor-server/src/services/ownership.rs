@@ -79,7 +79,9 @@ impl Services {
         // What is configured for a whole service holds for each partition that has no entry of its own.
         for name in self.partitioned.keys().flat_map(|service| [service.clone(), outputs_name(service)]) {
             let whole = take_definition(pipelines, &name);
-            pipelines.extend(self.pipelines_of(&name).into_iter().map(|name| build!(Definition { name, ..whole.clone() })));
+            pipelines.extend(
+                self.pipelines_of(&name).into_iter().map(|name| build!(Definition { name, ..whole.clone() })),
+            );
         }
         let mut take_with_owner = |name: &str| {
             let stored_owner = None;

@@ -32,7 +32,10 @@ impl Services {
 impl ServiceHost {
     /// Fails if the service was created with another number of partitions. Keys would then go to logs that
     /// lack their state. `stored` returns the definition that a pipeline has on the disk or in the cluster.
-    pub(crate) fn check_partitions(&self, stored: impl Fn(&str) -> Option<Definition>) -> Result<(), Problem> {
+    pub(crate) fn check_partitions(
+        &self,
+        stored: impl Fn(&str) -> Option<Definition>,
+    ) -> Result<(), Problem> {
         let service = &self.service;
         let log = |name: &str| stored(name).filter(is_log);
         let counts = Partition::all(MAX_PARTITIONS).filter_map(|it| log(&it.name(service))?.partitions);
@@ -48,7 +51,10 @@ impl ServiceHost {
             describe(created),
             describe(own)
         );
-        let fix = created.map_or_else(|| "remove `partition` and `partitions`".to_owned(), |it| format!("call `partitions({it})`"));
+        let fix = created.map_or_else(
+            || "remove `partition` and `partitions`".to_owned(),
+            |it| format!("call `partitions({it})`"),
+        );
         Err(Problem::new(text).help(format!("{fix}, or run it as a new service under another name")))
     }
 }

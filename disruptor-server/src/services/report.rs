@@ -128,7 +128,11 @@ impl ServiceHost {
     pub(crate) fn describe(&self, status: &Status) -> ServiceStatus {
         build!(ServiceStatus {
             partition: self.partition.map(|it| {
-                build!(disruptor_api::ServicePartition { service: self.service.clone(), index: it.index, count: it.count })
+                build!(disruptor_api::ServicePartition {
+                    service: self.service.clone(),
+                    index: it.index,
+                    count: it.count
+                })
             }),
             phase: match status.phase {
                 Phase::Recovering => ServicePhase::Recovering,

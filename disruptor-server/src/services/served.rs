@@ -9,8 +9,8 @@ use std::time::Instant;
 use disruptor_runtime::Sequence;
 use disruptor_service::__private::{Body, Hello, WriteJson, hash_input};
 use disruptor_service::{
-    Answer, BoxError, CallError, Caller, Channels, Declaration, Error, Keeps, Partition, Request, Service, StageInfo,
-    State,
+    Answer, BoxError, CallError, Caller, Channels, Declaration, Error, Keeps, Partition, Request, Service,
+    StageInfo, State,
 };
 use disruptor_topology::Topology;
 use schemars::{JsonSchema, SchemaGenerator};
@@ -182,7 +182,11 @@ impl<D: Declaration> Served<D> {
     /// Returns this service, which is the first partition if it has any, followed by the others.
     pub(crate) fn into_partitions(self) -> Vec<Self> {
         let others = Partition::all(self.service.partition().map_or(0, |first| first.count)).skip(1);
-        let copy = |it: &AddedQuery<D>| AddedQuery { name: it.name.clone(), start: it.start.clone(), schemas: it.schemas };
+        let copy = |it: &AddedQuery<D>| AddedQuery {
+            name: it.name.clone(),
+            start: it.start.clone(),
+            schemas: it.schemas,
+        };
         let mut all = Vec::from_iter(others.map(|partition| Self {
             service: self.service.for_partition(partition),
             formats: Arc::clone(&self.formats),
@@ -437,7 +441,10 @@ impl<D: Declaration> Backend for Served<D> {
     }
 
     fn hash_key(&self, body: &[u8]) -> Result<u32, RequestError> {
-        self.formats.parse(body).and_then(|input| hash_input::<D>(&input)).map_err(|reason| CallError::Invalid { reason }.into())
+        self.formats
+            .parse(body)
+            .and_then(|input| hash_input::<D>(&input))
+            .map_err(|reason| CallError::Invalid { reason }.into())
     }
 
     fn expected_reply_bytes(&self) -> usize {

@@ -122,7 +122,8 @@ impl Deliveries {
     /// is missing, this fails with `Wait`, so that the batch is retried without limit.
     pub(super) fn find_targets(&mut self) -> Result<(), Failure> {
         for (name, target) in self.targets.iter_mut().filter(|(_, target)| !target.waiting.is_empty()) {
-            if target.inlet.is_none() && !self.neighbours.relay.get().is_some_and(|it| it.is_elsewhere(name)) {
+            if target.inlet.is_none() && !self.neighbours.relay.get().is_some_and(|it| it.is_elsewhere(name))
+            {
                 target.inlet = Some(self.neighbours.inlet(name).map_err(Failure::Wait)?);
             }
         }
@@ -198,9 +199,10 @@ impl Target {
     /// target's leader. Returns the sequence that the target has given to the last event.
     fn publish(&mut self, name: &str, neighbours: &Neighbours) -> Result<Sequence, InletError> {
         // `find_targets` leaves a target without an inlet if only other servers have it.
-        let published = self.inlet.as_mut().map_or(Err(InletError::Refused(PublishError::Standby)), |inlet| {
-            inlet.publish(self.waiting.iter().map(Delivery::message))
-        });
+        let published =
+            self.inlet.as_mut().map_or(Err(InletError::Refused(PublishError::Standby)), |inlet| {
+                inlet.publish(self.waiting.iter().map(Delivery::message))
+            });
         if published.is_err() {
             // Drop the inlet, so that the retry gets a new one. The target may have been opened again, after
             // a change of its definition or of its leader.

@@ -84,7 +84,8 @@ impl Caller {
 
     /// Returns how a receiver's log names the sender of a message.
     pub(crate) fn sender(service: &str, partition: Option<Partition>) -> Self {
-        partition.map_or_else(|| Self::service(service), |it| Self([PARTITION, &it.name(service)].concat().into()))
+        partition
+            .map_or_else(|| Self::service(service), |it| Self([PARTITION, &it.name(service)].concat().into()))
     }
 
     /// Returns the caller that the stages see, to which all partitions of a sender are one service.

@@ -11,8 +11,8 @@
 
 use disruptor_journal::Sequence;
 
-use super::partitions::admit_partitions;
 use super::Survey;
+use super::partitions::admit_partitions;
 use super::survey::Candidate;
 use crate::base::declaration::{StageInfo, StageKind};
 use crate::base::failure::{Failure, FailureKind};

@@ -45,7 +45,9 @@ pub(super) fn check_keys<D: Declaration>(log: &impl Source, config: &Config) -> 
     let has_moved = |_, entry: Entry<'_>| match entry {
         // These stay in the partition that has made them, whatever their keys are.
         Entry::Call { origin: Origin::Timer { .. } | Origin::Effect(..), .. } => false,
-        Entry::Call { input, .. } => hash_stored::<D>(input).is_ok_and(|it| Partition::of(it, own.count) != own),
+        Entry::Call { input, .. } => {
+            hash_stored::<D>(input).is_ok_and(|it| Partition::of(it, own.count) != own)
+        }
         _ => false,
     };
     let from = (log.sequences()?.end - CHECKED_ENTRIES).max(0);

@@ -433,7 +433,8 @@ impl<D: Declaration> Member for Simulation<D> {
 
     fn instance(&self, place: Place) -> Instance {
         // The second process simulates the first partition.
-        let second_process = self.second_process.get().filter(|_| place.partition.is_none_or(|it| it.index == 0));
+        let second_process =
+            self.second_process.get().filter(|_| place.partition.is_none_or(|it| it.index == 0));
         let checks = self.checks.at(place.clone());
         Instance::new(&self.name, place.partition, hash_stored::<D>, move || {
             Ok(Box::new(World::new(checks.at(place.clone()), second_process)?))

@@ -159,7 +159,13 @@ impl<'a> Network<'a> {
         for (sender, instance) in instances.iter().enumerate() {
             for (target, receiver) in &instance.channels {
                 let caller = instance.sender.clone();
-                channels.push(Channel { sender, receiver: *receiver, caller, target, last_answer: Position::default() });
+                channels.push(Channel {
+                    sender,
+                    receiver: *receiver,
+                    caller,
+                    target,
+                    last_answer: Position::default(),
+                });
             }
         }
         let services = Services(instances.iter().map(|it| (it.start)()).collect::<Result<_, _>>()?);

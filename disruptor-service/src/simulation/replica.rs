@@ -16,9 +16,9 @@ use super::{Fault, View};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
 use crate::base::identity::Caller;
+use crate::base::partition::Partition;
 use crate::base::stamp::Stamp;
 use crate::base::sync::catch_panic;
-use crate::base::partition::Partition;
 use crate::calls::gate::Readers;
 use crate::channels::TargetPartitions;
 use crate::recovery::{judge, survey};
@@ -213,7 +213,13 @@ impl<D: Declaration> Checks<D> {
 
     pub(super) fn at(&self, place: Place) -> Self {
         let Self { service, invariants, queries, old, .. } = self;
-        Self { service: service.clone(), place, invariants: invariants.clone(), queries: queries.clone(), old: old.clone() }
+        Self {
+            service: service.clone(),
+            place,
+            invariants: invariants.clone(),
+            queries: queries.clone(),
+            old: old.clone(),
+        }
     }
 
     /// Starts a replica as a real start would, with the builder's settings and limits.

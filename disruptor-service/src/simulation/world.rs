@@ -8,9 +8,9 @@
 //! Any other timer is *plain*, and is fired by the next entry, or by a *tick*, an entry that only advances
 //! the time. A *follow-up* is a call that an effect makes to its own service.
 
-use std::rc::Rc;
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use disruptor_journal::{BoxError, EncodeBuffer, Sequence};

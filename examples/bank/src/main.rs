@@ -47,7 +47,9 @@ impl Accounts {
                 *self.0.entry(from.clone()).or_default() -= i64::from(*cents);
                 bank.send(&Input::Message(Credit { to: to.clone(), cents: *cents })); // arrives exactly once
             }
-            Input::Message(Credit { to, cents }) => *self.0.entry(to.clone()).or_default() += i64::from(*cents),
+            Input::Message(Credit { to, cents }) => {
+                *self.0.entry(to.clone()).or_default() += i64::from(*cents)
+            }
         }
         Ok(())
     }

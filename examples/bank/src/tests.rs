@@ -4,7 +4,8 @@ use disruptor_service::simulation::{Fault, Random, Services};
 use super::*;
 
 fn transfer(random: &mut Random) -> Input<Transfer, Credit> {
-    let mut account = || ["bank", "anna", "ben", "cleo", "dan", "eve"][random.number(0..6) as usize].to_owned();
+    let mut account =
+        || ["bank", "anna", "ben", "cleo", "dan", "eve"][random.number(0..6) as usize].to_owned();
     Input::Call(Transfer { from: account(), to: account(), cents: random.number(1..100) as u32 })
 }
 
@@ -18,7 +19,8 @@ fn money_is_conserved_across_partitions() {
         .seeds(0..20)
         .settled("money is conserved", |services| totals(services).sum::<i64>() == 0)
         .settled("an account is in one partition", |services| {
-            let names: Vec<_> = services.states::<Accounts>().into_iter().flat_map(|it| it.0.into_keys()).collect();
+            let names: Vec<_> =
+                services.states::<Accounts>().into_iter().flat_map(|it| it.0.into_keys()).collect();
             names.len() == std::collections::BTreeSet::from_iter(&names).len()
         })
         .assert();

@@ -190,7 +190,16 @@ impl Cluster {
 
     /// Records in the list whether a node is a remote standby.
     pub fn set_remote_standby(&self, node: &str, is_standby: bool) -> Result<(), Error> {
-        self.block_on(self.node.set_remote_standby(node, is_standby)).map_err(unavailable("record the server's site"))
+        self.block_on(self.node.set_remote_standby(node, is_standby))
+            .map_err(unavailable("record the server's site"))
+    }
+
+    /// Stores whether the list names remote standbys. If it does, then after a restart this node elects no leader
+    /// until it knows that the other site hasn't taken over.
+    pub fn remember_sites(&self, list: &List) -> Result<(), Error> {
+        self.node
+            .remember_sites(!list.remote_standbys().is_empty())
+            .map_err(unavailable("record the cluster's sites"))
     }
 
     /// Returns the [URL](RaftSettings::url) of a connected node.

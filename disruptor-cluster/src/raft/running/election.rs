@@ -89,10 +89,13 @@ impl Replica {
             let may_preempt = returns || electable_since.elapsed() >= lease + election_time;
             let mut step = decide(&self.key, &own, &members, &others, node.cluster_id(), may_preempt);
             let mut fence = None;
-            if matches!(step, Step::Follow(_)) && self.key == Key::LIST {
+            if let Step::Follow(leader) = step
+                && self.key == Key::LIST
+                && self.endpoint.is_at_own_site(leader.member.disk)
+            {
                 node.allow_elections();
             } else if matches!(step, Step::Stand | Step::Wait)
-                && let Err(reason) = Box::pin(node.check_may_elect(&self.key, &others)).await
+                && let Err(reason) = node.check_may_elect(&self.key, &own, &others)
             {
                 step = Step::Wait;
                 fence = Some(reason.to_string());

@@ -46,7 +46,9 @@ impl Replica {
         }
         // A remote standby may have to respond, but it never becomes a voter.
         let is_near = |it: &Standing| it.replica == self.id || self.endpoint.is_at_own_site(it.member.disk);
-        let mut connected = self.endpoint.peers.all().iter().filter(|it| it.is_second_site == settings.second_site).count() + 1;
+        let mut connected =
+            self.endpoint.peers.all().iter().filter(|it| it.is_second_site == settings.second_site).count()
+                + 1;
         let (all_nodes, min_founders) = if is_list {
             let named = self.keep_founders_of_list(&mut all).await?;
             let founders = named.saturating_sub(all.extract_if(.., |it| !is_near(it)).count()).max(1);
@@ -68,7 +70,8 @@ impl Replica {
                 awaited.extend(voters);
             }
             all.retain(|it| is_near(it) || it.has_contents());
-            let servers = node.list.copy().list.get(&self.key.name).map(|it| it.servers.clone()).unwrap_or_default();
+            let servers =
+                node.list.copy().list.get(&self.key.name).map(|it| it.servers.clone()).unwrap_or_default();
             if servers.is_empty() {
                 let voters = node.replica(&Key::LIST)?.members().voting().count();
                 (voters, voters / 2 + 1)

@@ -73,6 +73,7 @@ impl Replica {
     pub(crate) async fn resolve(&self, node: &Node) -> io::Result<()> {
         // A node whose directory is a copy waits for its peers, but the operator has given up on them.
         self.endpoint.identity.declare_absent_peers_lost();
+        node.allow_elections();
         let deadline = Instant::now() + REOPEN_TIMEOUT;
         let all = self.survey_all().await;
         let history = self.next_history(node, &all, Purpose::Replace).await?;

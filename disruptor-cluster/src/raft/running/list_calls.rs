@@ -56,7 +56,7 @@ impl Node {
         self.replica(&Key::LIST).map_or(0, |it| *it.machine.applied_end.borrow())
     }
 
-    pub(super) async fn update_list(&self) -> io::Result<bool> {
+    async fn update_list(&self) -> io::Result<bool> {
         let list = Arc::clone(&self.list);
         self.endpoint.world.unblock(move || list.update()).await
     }

@@ -410,7 +410,9 @@ impl<'a> Recovery<'a> {
         // so that many damaged replicas don't add up to a long wait.
         let deadline = Instant::now() + ELECTION_TIME;
         for key in &self.surviving_groups().await? {
-            if self.node.site(key).is_err() && self.servers_of(key).is_some_and(|it| !it.contains(self.own_name)) {
+            if self.node.site(key).is_err()
+                && self.servers_of(key).is_some_and(|it| !it.contains(self.own_name))
+            {
                 // Its own servers plan its recovery.
                 continue;
             }

@@ -3,12 +3,17 @@
 //! A recovery can move the voters to the other site while their own is down. So after a restart, the voters
 //! elect a leader only once a remote standby has told them that this hasn't happened.
 
-use std::io;
 use std::sync::atomic::Ordering;
+use std::{fs, io};
+
+use disruptor_engine::files;
 
 use super::node::Node;
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::Key;
+
+/// This file exists while the list names a remote standby. A starting node can't read the list yet.
+const TWO_SITES: &str = "two-sites";
 
 impl Node {
     /// Whether the voters are at another site than this node.
@@ -21,8 +26,18 @@ impl Node {
         }
         match list.leader() {
             Ok(leader) => leader.is_second_site != settings.second_site,
-            Err(_) => settings.second_site || self.list.copy().list.remote_standbys().contains(&settings.node),
+            Err(_) => {
+                settings.second_site || self.list.copy().list.remote_standbys().contains(&settings.node)
+            }
         }
+    }
+
+    /// A node of a cluster with one site needs nobody's word.
+    pub(super) fn allow_elections_if_one_site(&self) -> io::Result<()> {
+        if !self.endpoint.settings.directory.join(TWO_SITES).try_exists()? {
+            self.allow_elections();
+        }
+        Ok(())
     }
 
     /// Lets this node elect leaders from now on. It knows the cluster's history, or an operator vouches for it.
@@ -32,25 +47,30 @@ impl Node {
     }
 
     /// Fails while the other site may have taken over. `others` are the group's replicas that respond.
-    pub(super) async fn check_may_elect(&self, key: &Key, others: &[Standing]) -> io::Result<()> {
+    pub(super) fn check_may_elect(&self, key: &Key, own: &Standing, others: &[Standing]) -> io::Result<()> {
+        let vouches =
+            |it: &Standing| it.history == own.history && !self.endpoint.is_at_own_site(it.member.disk);
+        if *key == Key::LIST && own.is_voter && others.iter().any(vouches) {
+            self.allow_elections();
+        }
         // Relaxed: as in `allow_elections`.
         if self.may_elect.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // A list that doesn't open must not stop the pipelines.
-        drop(self.update_list().await);
-        let standbys = self.list.copy().list.remote_standbys().clone();
-        let list = self.replica(&Key::LIST).ok().and_then(|list| list.history());
-        let vouches = |it: &Standing| standbys.contains(&it.member.name) && it.history.is_some() && it.history == list;
-        if list.is_some() && standbys.is_empty() || *key == Key::LIST && others.iter().any(vouches) {
-            self.allow_elections();
-        } else if !standbys.is_empty() {
-            return Err(io::Error::other(format!(
-                "the other site may have taken over while this server was down, so it waits for a remote standby \
-                 ({}); if that site hasn't, and can't be reached, run `disruptor cluster recover`",
-                Vec::from_iter(standbys).join(", ")
-            )));
+        Err(io::Error::other(
+            "the other site may have taken over while this server was down, so it waits for a server there; if \
+             that site hasn't, and can't be reached, run `disruptor cluster recover`",
+        ))
+    }
+
+    /// Records on the disk whether the cluster has two sites. This may block.
+    pub(super) fn remember_sites(&self, has_two: bool) -> io::Result<()> {
+        let path = self.endpoint.settings.directory.join(TWO_SITES);
+        match (path.exists(), has_two) {
+            (false, true) => fs::write(&path, "")?,
+            (true, false) => fs::remove_file(&path)?,
+            _ => return Ok(()),
         }
-        Ok(())
+        files::sync_parent(&path)
     }
 }

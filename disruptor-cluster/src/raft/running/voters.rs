@@ -67,7 +67,10 @@ impl Replica {
             {
                 // The list's voters decide the site of the pipelines' voters.
                 let is_remote = match list {
-                    Some(list) => !list.has_voter_on(member) && node.list.copy().list.remote_standbys().contains(&member.name),
+                    Some(list) => {
+                        !list.has_voter_on(member)
+                            && node.list.copy().list.remote_standbys().contains(&member.name)
+                    }
                     None => is_list && !self.endpoint.is_at_own_site(member.disk),
                 };
                 awaits_vote |= !is_remote && !report.leaves && !members.is_voter(*id);
@@ -96,11 +99,8 @@ impl Replica {
                 // Nothing signals the moment at which an absent member counts as gone.
                 // Nor that at which a recovery turns a remote standby into a voter.
                 let may_change = members.all.keys().any(|id| absence(id).is_some() || !members.is_voter(*id));
-                let pause = if may_change {
-                    ABSENCE_INTERVAL.max(self.turns.idle_interval())
-                } else {
-                    Duration::MAX
-                };
+                let pause =
+                    if may_change { ABSENCE_INTERVAL.max(self.turns.idle_interval()) } else { Duration::MAX };
                 let _ = timeout(pause, watchers.changed()).await;
             }
         }

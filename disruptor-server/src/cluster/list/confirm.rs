@@ -33,7 +33,8 @@ impl ListClient {
             return Err(later(format!("this server may not lead: {problem}")));
         }
         // A move changes only the servers, and doesn't concern the log.
-        let is_own = |it: &Listing| (it.id, it.version, &it.definition) == (own.id, own.version, &own.definition);
+        let is_own =
+            |it: &Listing| (it.id, it.version, &it.definition) == (own.id, own.version, &own.definition);
         if !self.replicas.listing(name).is_some_and(|it| is_own(&it)) {
             return Err(deposed());
         }

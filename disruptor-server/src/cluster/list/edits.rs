@@ -11,7 +11,6 @@ use disruptor_cluster::{List, Listing};
 use serde::{Deserialize, Serialize};
 
 use super::{DELETION, ListClient, READ, later};
-use crate::stages::check_together;
 use crate::cluster::placement::{servers_after_change, servers_of_new};
 use crate::cluster::record::{Record, definition_of, is_local, remove_replication_files};
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
@@ -21,6 +20,7 @@ use crate::cluster::{log_stays_local, one_line};
 use crate::inputs::copy_positions_to_notes;
 use crate::pipeline::{Pipeline, restore_mark, targets};
 use crate::pipelines::{Created, Hosted, Instance, Original, Refusal, Replicated, Result};
+use crate::stages::check_together;
 
 /// How long a request waits for the voters of a new pipeline.
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,7 +117,11 @@ impl Replicated for ListClient {
                     return Err(Refusal::Outdated);
                 }
                 let changed = Listing {
- definition: text.clone(), version: listed.version + 1, servers: servers_after_change(listed, definition.replicas), ..*listed };
+                    definition: text.clone(),
+                    version: listed.version + 1,
+                    servers: servers_after_change(listed, definition.replicas),
+                    ..*listed
+                };
                 if listed.definition == text || self.raft.put_listing(name, &changed, &list)? {
                     break;
                 }
@@ -211,7 +215,10 @@ impl ListClient {
         all.extend(others.filter_map(|(_, listing)| definition_of(&listing.definition).ok()));
         match check_together(&all).into_iter().find(|(index, _)| *index == 0) {
             // The problem's own text names pipelines that the caller's token may not cover.
-            Some((_, problem)) => Err(vec![build!(Problem { text: "the pipelines would form a cycle".to_owned(), ..problem })].into()),
+            Some((_, problem)) => {
+                Err(vec![build!(Problem { text: "the pipelines would form a cycle".to_owned(), ..problem })]
+                    .into())
+            }
             None => Ok(()),
         }
     }

@@ -69,7 +69,12 @@ fn later(text: impl Into<String>) -> Refusal {
 }
 
 impl ListClient {
-    pub(super) fn new(raft: &Arc<Raft>, pipelines: &Arc<Pipelines>, replicas: &Arc<Replicas>, elsewhere: &Arc<Elsewhere>) -> Self {
+    pub(super) fn new(
+        raft: &Arc<Raft>,
+        pipelines: &Arc<Pipelines>,
+        replicas: &Arc<Replicas>,
+        elsewhere: &Arc<Elsewhere>,
+    ) -> Self {
         Self {
             raft: raft.clone(),
             pipelines: pipelines.clone(),
@@ -169,7 +174,9 @@ impl ListClient {
             if self.has_namesake(&name, is_listed) {
                 continue;
             }
-            if self.is_behind(&name, &list) || self.replicas.has(&name) && self.replicas.status(&name).is_none() {
+            if self.is_behind(&name, &list)
+                || self.replicas.has(&name) && self.replicas.status(&name).is_none()
+            {
                 if let Err(refusal) = self.apply_change(&name) {
                     failed.insert(name);
                     result = result.and(Err(refusal));
@@ -234,14 +241,17 @@ impl ListClient {
             match Step::choose(own, list.get(name), is_deleted, self.raft.was_list_recovered()) {
                 Step::Nothing => return Ok(list),
                 Step::Run(listing) => {
-                    if !self.has_namesake(name, true) && (self.replicas.has(name) || self.belongs_here(listing)) {
+                    if !self.has_namesake(name, true)
+                        && (self.replicas.has(name) || self.belongs_here(listing))
+                    {
                         self.replicas.run(name, listing)?;
                     }
                     return Ok(list);
                 }
                 Step::Remove => self.replicas.remove(name, DELETION)?,
                 Step::MoveAside => {
-                    self.replicas.move_aside(name, "the cluster lists a different pipeline under this name")?;
+                    self.replicas
+                        .move_aside(name, "the cluster lists a different pipeline under this name")?;
                 }
                 Step::Import(own) => {
                     if self.raft.put_listing(name, &Listing { is_imported: true, ..own }, &list)? {

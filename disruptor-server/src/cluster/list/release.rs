@@ -30,7 +30,8 @@ impl ListClient {
         if listing.servers.is_empty() && !self.raft.is_remote_standby() {
             return Ok(());
         }
-        let Some(voters) = self.replicas.details(name).filter(|it| it.is_available).map(|it| it.voters) else {
+        let Some(voters) = self.replicas.details(name).filter(|it| it.is_available).map(|it| it.voters)
+        else {
             return Ok(());
         };
         let own = self.raft.name().to_owned();
@@ -46,7 +47,10 @@ impl ListClient {
             // The pipeline may have been moved back meanwhile.
             if self.obey(name)?.get(name) == Some(listing) && self.replicas.leave(name)? {
                 if has_own_files(&self.pipelines.directory().join(name)) {
-                    self.replicas.move_aside(name, "the pipeline has moved, and only this server has some of its files")?;
+                    self.replicas.move_aside(
+                        name,
+                        "the pipeline has moved, and only this server has some of its files",
+                    )?;
                 } else {
                     self.replicas.remove(name, "it has moved to other servers")?;
                 }
@@ -55,13 +59,15 @@ impl ListClient {
         Ok(())
     }
 
-    /// Keeps the list's record of whether this server is a remote standby true.
+    /// Keeps the list's record of whether this server is a remote standby true, and this server's of the sites.
     pub(super) fn register_site(&self) -> Result {
+        self.replicas.ensure_running()?;
         let own = self.raft.name();
         let is_standby = self.raft.is_remote_standby();
-        if self.elsewhere.list().remote_standbys().contains(own) != is_standby {
-            self.raft.set_remote_standby(own, is_standby)?;
+        let list = self.elsewhere.list();
+        if list.remote_standbys().contains(own) != is_standby {
+            return Ok(self.raft.set_remote_standby(own, is_standby)?);
         }
-        Ok(())
+        Ok(self.raft.remember_sites(&list)?)
     }
 }

@@ -50,7 +50,12 @@ fn voters(raft: &Raft) -> Servers {
 }
 
 /// Returns the servers of a new pipeline, or none if it is to be on all. `holder` must be among them.
-pub(super) fn servers_of_new(raft: &Raft, list: &List, replicas: Option<u32>, holder: Option<&str>) -> Servers {
+pub(super) fn servers_of_new(
+    raft: &Raft,
+    list: &List,
+    replicas: Option<u32>,
+    holder: Option<&str>,
+) -> Servers {
     let voters = voters(raft);
     let mut eligible = voters.clone();
     eligible.retain(|server| server == raft.name() || raft.is_connected(server));
@@ -130,7 +135,8 @@ impl Cluster {
         let mut reports = Reports::clone(&self.elsewhere.survey());
         reports.insert(self.node().to_owned(), self.own_reports());
         let wrong = |text: String, help: String| Refusal::Conflict(Problem::new(text).help(help));
-        let is_known = |server: &String| voters.contains(server) || all.values().any(|it| it.servers.contains(server));
+        let is_known =
+            |server: &String| voters.contains(server) || all.values().any(|it| it.servers.contains(server));
         if let Some(unknown) = without.iter().find(|server| !is_known(server)) {
             let help = format!("choose from `{}`", Vec::from_iter(voters).join("`, `"));
             return Err(wrong(format!("the cluster has no voter `{}`", unknown.escape_debug()), help));
@@ -140,8 +146,11 @@ impl Cluster {
             let help = format!("start it, or move its replicas away with `--without {silent}`");
             return Err(wrong(format!("`{silent}` doesn't respond"), help));
         }
-        if let Some((name, it)) = all.iter().find(|(_, it)| !without.is_empty() && it.replicas > eligible.len()) {
-            let text = format!("`{name}` needs {} servers, but only {} would remain", it.replicas, eligible.len());
+        if let Some((name, it)) =
+            all.iter().find(|(_, it)| !without.is_empty() && it.replicas > eligible.len())
+        {
+            let text =
+                format!("`{name}` needs {} servers, but only {} would remain", it.replicas, eligible.len());
             return Err(wrong(text, "add a server first, or lower its `replicas`".to_owned()));
         }
         let mut plan = Plan { list, reports, replicas: Vec::new(), leaders: Vec::new() };
@@ -169,7 +178,8 @@ impl Cluster {
             } else {
                 Request::Lead(name).ask(&self.raft, to, 2 * LEAD_TIMEOUT).flatten()
             };
-            let refuse = |reason| Refusal::Later(Problem::new(format!("`{to}` can't take over `{name}`: {reason}")));
+            let refuse =
+                |reason| Refusal::Later(Problem::new(format!("`{to}` can't take over `{name}`: {reason}")));
             return led.map(|()| true).map_err(refuse);
         };
         let servers = if !now.is_superset(goal) {
@@ -183,7 +193,10 @@ impl Cluster {
         let listing = Listing { servers, ..plan.list.get(name).expect("the plan comes from it").clone() };
         // If the entry has changed meanwhile, the next plan sees that.
         if self.raft.put_listing(name, &listing, &plan.list)? {
-            log(format_args!("pipeline `{name}`: its servers are {}", Vec::from_iter(listing.servers).join(", ")));
+            log(format_args!(
+                "pipeline `{name}`: its servers are {}",
+                Vec::from_iter(listing.servers).join(", ")
+            ));
         }
         Ok(true)
     }
@@ -191,9 +204,13 @@ impl Cluster {
     /// Returns the pipelines that aren't on as many running servers as their definitions ask for.
     pub(super) fn misplaced(&self) -> Vec<String> {
         let voters = voters(&self.raft);
-        let is_misplaced = |it: &Placed| !it.servers.is_subset(&voters) || it.servers.len() != it.replicas.min(voters.len());
+        let is_misplaced =
+            |it: &Placed| !it.servers.is_subset(&voters) || it.servers.len() != it.replicas.min(voters.len());
         let all = placed(&self.elsewhere.list(), &voters);
-        all.into_iter().filter(|(_, it)| !voters.is_empty() && is_misplaced(it)).map(|(name, _)| name).collect()
+        all.into_iter()
+            .filter(|(_, it)| !voters.is_empty() && is_misplaced(it))
+            .map(|(name, _)| name)
+            .collect()
     }
 
     /// Fails if a pipeline would lose one of its replicas, although another server could take that.
@@ -204,7 +221,9 @@ impl Cluster {
         let needs_move = |it: &Placed| it.servers.contains(own) && !voters.is_subset(&it.servers);
         let Some((name, _)) = all.iter().find(|(_, it)| needs_move(it)) else { return Ok(()) };
         let problem = Problem::new(format!("`{name}` would lose one of its replicas"));
-        Err(Refusal::Conflict(problem.help(format!("first run `disruptor cluster rebalance --without {own}`"))))
+        Err(Refusal::Conflict(
+            problem.help(format!("first run `disruptor cluster rebalance --without {own}`")),
+        ))
     }
 }
 

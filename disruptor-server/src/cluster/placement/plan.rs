@@ -103,7 +103,9 @@ mod tests {
     fn moves_end_with_even_loads_from_any_placement() {
         for seed in 0..300 {
             let mut random = fastrand::Rng::with_seed(seed);
-            let pick = |random: &mut fastrand::Rng, count| String::from_iter(random.choose_multiple("abcdefg".chars(), count));
+            let pick = |random: &mut fastrand::Rng, count| {
+                String::from_iter(random.choose_multiple("abcdefg".chars(), count))
+            };
             let placements = Vec::from_iter((0..random.usize(1..12)).map(|_| {
                 let count = random.usize(3..6);
                 pick(&mut random, count)
@@ -115,9 +117,13 @@ mod tests {
                 assert!(step < 6 * all.len(), "seed {seed} keeps moving");
                 let wanted = spread(&all, &eligible);
                 let differing = all.iter_mut().filter(|(name, it)| wanted[*name] != **it);
-                let Some((name, next)) = differing.min_by_key(|(_, it)| it.servers.len() <= it.replicas) else { break };
+                let Some((name, next)) = differing.min_by_key(|(_, it)| it.servers.len() <= it.replicas)
+                else {
+                    break;
+                };
                 let goal = &wanted[name].servers;
-                next.servers = if next.servers.is_superset(goal) { goal.clone() } else { &next.servers | goal };
+                next.servers =
+                    if next.servers.is_superset(goal) { goal.clone() } else { &next.servers | goal };
             }
             assert!(all.values().all(|it| it.servers.len() == 3 && it.servers.is_subset(&eligible)));
             let loads = Loads::new(&eligible, &all).0;

@@ -100,7 +100,14 @@ struct Turn<'a> {
 impl Keeper {
     pub(in crate::cluster) fn new(host: Arc<ServiceHost>) -> Self {
         let repairer = Repairer::new(Arc::clone(&host));
-        Self { repairer, presence: Presence::default(), host, known: Known::default(), repair_search: Every::default(), last_error: None }
+        Self {
+            repairer,
+            presence: Presence::default(),
+            host,
+            known: Known::default(),
+            repair_search: Every::default(),
+            last_error: None,
+        }
     }
 
     pub(in crate::cluster) fn turn(&mut self, cluster: &Cluster) {

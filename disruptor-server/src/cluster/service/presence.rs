@@ -34,7 +34,8 @@ impl Presence {
         }
         let Some(outputs) = pipelines.get(&name) else { return Ok(false) };
         let _one_at_a_time = pipelines.lock_changes();
-        let Some(id) = cluster.elsewhere.list().get(&host.name).map(|it| it.id).filter(|_| is_elsewhere()) else {
+        let Some(id) = cluster.elsewhere.list().get(&host.name).map(|it| it.id).filter(|_| is_elsewhere())
+        else {
             return Ok(false);
         };
         let stream = outputs.pipeline.stream();
@@ -49,7 +50,10 @@ impl Presence {
         host.replica.set_outputs(OutputsState::Unchecked);
         if !is_copy || has_own_files(&directory) {
             let moved = move_aside(&directory)?;
-            log(format_args!("pipeline `{name}`: moved it to {}, because the service has moved", moved.display()));
+            log(format_args!(
+                "pipeline `{name}`: moved it to {}, because the service has moved",
+                moved.display()
+            ));
         }
         pipelines.remove_closed(&name).map_err(|it| one_line(&it.problems()))?;
         Ok(false)

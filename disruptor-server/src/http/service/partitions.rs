@@ -2,8 +2,8 @@
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
 use axum::http::HeaderMap;
+use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
 use axum::response::{IntoResponse, Response};
 use disruptor_api::Reply;
 use disruptor_service::{Partition, PartitionKey};
@@ -57,9 +57,15 @@ pub(super) fn check_key(partition: Option<Partition>, key: Option<&String>) -> R
     }
 }
 
-pub(super) async fn route(app: &Shared, partitions: &Partitions, request: Request<'_>, body: Body) -> Result<Routed> {
+pub(super) async fn route(
+    app: &Shared,
+    partitions: &Partitions,
+    request: Request<'_>,
+    body: Body,
+) -> Result<Routed> {
     let Request { target, caller, headers, .. } = request;
-    let (body, _memory) = read_all(app, target.service, caller, headers, body).await.map_err(with_size_help)?;
+    let (body, _memory) =
+        read_all(app, target.service, caller, headers, body).await.map_err(with_size_help)?;
     let mut headers = headers.clone();
     // `read_all` has decompressed the body.
     headers.remove(CONTENT_ENCODING);
@@ -100,7 +106,8 @@ async fn send(
     };
     let Some(leader) = leader else {
         let target = Target { service: partition, route: *route };
-        let request = Request { target, options: options.clone(), caller: *caller, access: access.clone(), headers };
+        let request =
+            Request { target, options: options.clone(), caller: *caller, access: access.clone(), headers };
         return start_here(app, request, body.into()).await;
     };
     let target = path_and_query(partition, *route, options).parse().expect("the names are plain or encoded");
@@ -112,7 +119,10 @@ fn path_and_query(partition: &str, route: Route<'_>, options: &QueryOptions) -> 
         Route::Call => "call".to_owned(),
         Route::Query(None) => "query".to_owned(),
         Route::Query(Some(name)) => {
-            format!("query/{}", percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC))
+            format!(
+                "query/{}",
+                percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC)
+            )
         }
     };
     let QueryOptions { timeout, after, stale, linearizable, key: _ } = options;
@@ -135,7 +145,8 @@ async fn ask_all(
     body: &Bytes,
 ) -> Result<Routed> {
     if request.options.after.is_some_and(|sequence| sequence >= 0) {
-        let failure = ApiError::invalid_parameter("each partition has its own sequences, so `after` needs a `key`");
+        let failure =
+            ApiError::invalid_parameter("each partition has its own sequences, so `after` needs a `key`");
         return Err(failure.help("add the key of the call that got this sequence"));
     }
     let ask = async |partition: &str| {

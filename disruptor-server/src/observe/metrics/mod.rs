@@ -94,7 +94,12 @@ impl Observer {
         let mut replicas = Vec::new();
         for (name, status) in cluster.replicas.statuses().into_iter().filter(|(name, _)| is_wanted(name)) {
             if let Some(details) = cluster.replicas.details(&name) {
-                replicas.push(Replica { lag_time: cluster.replicas.lag_time(&name), pipeline: name, status, details });
+                replicas.push(Replica {
+                    lag_time: cluster.replicas.lag_time(&name),
+                    pipeline: name,
+                    status,
+                    details,
+                });
             }
         }
         replicas
@@ -250,7 +255,10 @@ impl Scrape {
         }
         let partitions = Vec::from_iter(self.services().filter_map(|(name, status)| {
             let partition = status.partition.as_ref()?;
-            Some((labels(name, [("service", &partition.service), ("partition", &partition.index.to_string())]), 1_u64))
+            Some((
+                labels(name, [("service", &partition.service), ("partition", &partition.index.to_string())]),
+                1_u64,
+            ))
         }));
         if !partitions.is_empty() {
             let help = "Always 1. The labels name the service of which the pipeline is a partition";

@@ -70,7 +70,9 @@ pub(super) const REPLICAS: [Metric<Replica>; 7] = [
     }),
     ("replication_epoch", "Increases with each new leader", |it| it.status.epoch),
     ("replication_lag_events", "Lag of this server's replica, in events", |it| it.status.lag),
-    ("replication_lag_seconds", "Since this server's replica last had all events of its leader", |it| it.lag_time.as_secs()),
+    ("replication_lag_seconds", "Since this server's replica last had all events of its leader", |it| {
+        it.lag_time.as_secs()
+    }),
     ("replication_voters", "Replicas that count for the majority", |it| it.details.voters.len() as u64),
     ("replication_failovers_total", "Changes of leader that this server has seen", |it| it.details.failovers),
 ];

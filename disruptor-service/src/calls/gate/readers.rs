@@ -40,7 +40,15 @@ impl Readers {
             || matches!(own, StoredType::Input(_));
         is_needed.then(|| {
             let is_same_input = is_same_input::<D>;
-            Arc::new(Self { refused, own: own.clone(), others, codec, is_same_input, partition, hash: hash_stored::<D> })
+            Arc::new(Self {
+                refused,
+                own: own.clone(),
+                others,
+                codec,
+                is_same_input,
+                partition,
+                hash: hash_stored::<D>,
+            })
         })
     }
 
@@ -63,7 +71,8 @@ impl Readers {
             return Err(CallError::Invalid { reason });
         }
         if let Some(own) = self.partition {
-            let checked = (self.hash)(input).and_then(|hash| check_partition(own, Partition::of(hash, own.count)));
+            let checked =
+                (self.hash)(input).and_then(|hash| check_partition(own, Partition::of(hash, own.count)));
             checked.map_err(|reason| CallError::Invalid { reason })?;
         }
         let input = self.admit(input).map_err(|reason| CallError::Invalid { reason })?;

@@ -46,7 +46,13 @@ impl<D: Declaration> Run<D> {
         let new = self.with_news(old.clone());
         let own = &self.shared.build;
         let refused = lock(&self.shared.current).refusals.clone();
-        let readers = Readers::new::<D>(&own.input, self.shared.input_codec, new.input_types(), refused, self.shared.config.partition);
+        let readers = Readers::new::<D>(
+            &own.input,
+            self.shared.input_codec,
+            new.input_types(),
+            refused,
+            self.shared.config.partition,
+        );
         self.shared.gate.set_readers(readers);
         let is_mixed = new.programs().any(|program| program != own.program);
         let was_mixed = self.handle.ports.commits_hashes_first.get();

@@ -25,7 +25,8 @@ impl Cluster {
     /// With `link`, one more server is a remote standby, whose connections delay each direction by that time.
     pub(crate) fn start(voters: usize, partitions: u32, link: Option<Duration>) -> Self {
         let data = tempfile::tempdir_in(".").expect("a directory");
-        let ports = Vec::from_iter((0..voters + usize::from(link.is_some())).map(|_| [(); 2].map(|()| free_port())));
+        let ports =
+            Vec::from_iter((0..voters + usize::from(link.is_some())).map(|_| [(); 2].map(|()| free_port())));
         let mut peers = serde_json::Map::new();
         let mut servers = Vec::new();
         for (node, [_, raft]) in ports.iter().enumerate() {
@@ -40,10 +41,15 @@ impl Cluster {
             let server = json!({"bind": format!("127.0.0.1:{http}"), "cluster": cluster});
             let config = data.path().join(format!("n{node}.json"));
             let pipelines = json!([{"name": "bank", "replicas": 3}]);
-            fs::write(&config, json!({"server": server, "pipelines": pipelines}).to_string()).expect("written");
+            fs::write(&config, json!({"server": server, "pipelines": pipelines}).to_string())
+                .expect("written");
             let mut command = Command::new(std::env::current_exe().expect("this program"));
             command.env(SERVE, partitions.to_string()).arg("--config").arg(config);
-            command.arg("--data").arg(data.path().join(format!("n{node}"))).stdout(Stdio::null()).stderr(Stdio::null());
+            command
+                .arg("--data")
+                .arg(data.path().join(format!("n{node}")))
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
             servers.push(command.spawn().expect("started"));
         }
         let client = Client::new(format!("127.0.0.1:{}", ports[0][0])).expect("an address");
@@ -57,7 +63,9 @@ impl Cluster {
         });
         if link.is_some() {
             let standby = Client::new(format!("127.0.0.1:{}", ports[voters][0])).expect("an address");
-            until("the standby follows", || standby.cluster().is_ok_and(|it| it.pipelines.iter().any(|it| it.leader.is_some())));
+            until("the standby follows", || {
+                standby.cluster().is_ok_and(|it| it.pipelines.iter().any(|it| it.leader.is_some()))
+            });
         }
         cluster
     }
@@ -65,13 +73,18 @@ impl Cluster {
     /// Returns each server's processor time in nanoseconds, and the bytes that it has written to the disk.
     pub(crate) fn usage(&self) -> Vec<[f64; 2]> {
         let usage = |server: &Child| {
-            let read = |file| fs::read_to_string(format!("/proc/{}/{file}", server.id())).expect("it runs on Linux");
+            let read =
+                |file| fs::read_to_string(format!("/proc/{}/{file}", server.id())).expect("it runs on Linux");
             let number = |text: &str| text.parse::<f64>().expect("a number");
             let stat = read("stat");
             // `utime` and `stime`, in ticks of 10 ms, follow the program's name by 12 and 13 fields.
-            let ticks: f64 = stat.rsplit_once(") ").expect("a name").1.split(' ').skip(11).take(2).map(number).sum();
+            let ticks: f64 =
+                stat.rsplit_once(") ").expect("a name").1.split(' ').skip(11).take(2).map(number).sum();
             let io = read("io");
-            [ticks * 1e7, number(io.lines().find_map(|it| it.strip_prefix("write_bytes: ")).expect("a count"))]
+            [
+                ticks * 1e7,
+                number(io.lines().find_map(|it| it.strip_prefix("write_bytes: ")).expect("a count")),
+            ]
         };
         self.servers.iter().map(usage).collect()
     }

@@ -67,7 +67,9 @@ fn work(servers: usize, count: u32, time: Duration) -> [f64; 4] {
     let before = cluster.usage();
     let calls = load(&partitions, time);
     let after = cluster.usage();
-    let used = |kind: usize| after.iter().zip(&before).map(move |(after, before)| (after[kind] - before[kind]) / calls);
+    let used = |kind: usize| {
+        after.iter().zip(&before).map(move |(after, before)| (after[kind] - before[kind]) / calls)
+    };
     [used(0).fold(0.0, f64::max), used(1).fold(0.0, f64::max), used(0).sum(), used(1).sum()]
 }
 
@@ -114,7 +116,10 @@ fn main() -> ExitCode {
     println!("three servers without partitions; six servers with six; the ratio");
     let names = ["busiest server, ns", "busiest server, bytes", "all servers, ns", "all servers, bytes"];
     for (kind, name) in names.iter().enumerate() {
-        report(&format!("{name} for each call"), &Vec::from_iter(works.iter().map(|pair| pair.map(|it| it[kind]))));
+        report(
+            &format!("{name} for each call"),
+            &Vec::from_iter(works.iter().map(|pair| pair.map(|it| it[kind]))),
+        );
     }
     let link = Some(Duration::from_millis(100));
     let latencies = Vec::from_iter((0..rounds).map(|_| [latency(None, time), latency(link, time)]));

@@ -48,6 +48,8 @@ pub(crate) fn serve(partitions: u32) -> ExitCode {
     let book = Accounts::default();
     match partitions {
         0 => Server::builder().service("bank", Served::new(Whole { book }.service())).main(),
-        _ => Server::builder().service("bank", Served::new(Divided { book }.service().partitions(partitions))).main(),
+        _ => Server::builder()
+            .service("bank", Served::new(Divided { book }.service().partitions(partitions)))
+            .main(),
     }
 }
