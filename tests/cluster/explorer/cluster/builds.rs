@@ -92,6 +92,7 @@ impl Cluster {
                 | Action::Replace { dead: false, .. }
                 | Action::Resolve { .. }
                 | Action::Recover { .. }
+                | Action::LoseSite { .. }
         );
         let has_begun = self.servers.borrow().iter().any(|server| server.has_new_build.get());
         let is_deploying = has_begun && self.old_member().is_some();

@@ -1,4 +1,4 @@
-//! Checks the channels between a service and its partner: `docs/library/channels.md`.
+//! Checks the channels between a service and its partner, or between its partitions: `docs/library/channels.md`.
 
 use serde_json::Value;
 
@@ -8,8 +8,12 @@ use super::http::API;
 use super::service::{Service, check_shop};
 
 impl Cluster {
-    fn connected_services(&self) -> impl Iterator<Item = &Service> {
-        self.service.iter().filter(|it| it.has_partner()).flat_map(Service::and_partner)
+    fn connected_services(&self) -> impl Iterator<Item = &String> {
+        self.service
+            .iter()
+            .filter(|it| it.has_channels())
+            .flat_map(Service::and_partner)
+            .flat_map(|it| &it.logs)
     }
 
     /// Returns the channels of a sender, as its leader shows them.
@@ -20,13 +24,16 @@ impl Cluster {
 
     /// Checks that no message waits, and that each has had its effect once.
     pub(super) async fn check_channels(&self) -> Checked {
-        for Service { name, .. } in self.connected_services() {
+        for name in self.connected_services() {
             let channels = self.channels_of(name).await;
             ensure!(channels.is_some(), Unavailable, "{name} shows no channels");
             for channel in channels.into_iter().flatten() {
                 let is_idle = channel["state"] == "running" && channel["backlog"] == 0;
                 ensure!(is_idle, Stuck, "the messages of {name} don't flow: {channel}");
             }
+        }
+        if let Some(service) = self.service.as_ref().filter(|it| it.program == "bank") {
+            return self.check_bank(service).await;
         }
         if self.main_pipeline() != "shop" || self.model.borrow().logs.values().any(|log| log.was_resumed) {
             return Ok(());
@@ -44,12 +51,12 @@ impl Cluster {
 
     /// Follows the alert of a halted channel, if a log has lost its end. Returns true if that has worked.
     pub(super) async fn resume_channels(&self) -> bool {
-        let is_rewound = |service: &Service| self.model.borrow().logs[&service.name].is_rewound;
+        let is_rewound = |name: &String| self.model.borrow().logs[name].is_rewound;
         if !self.connected_services().any(is_rewound) {
             return false;
         }
         let mut has_resumed = false;
-        for Service { name, .. } in self.connected_services() {
+        for name in self.connected_services() {
             let channels = self.channels_of(name).await.unwrap_or_default();
             for channel in channels.iter().filter(|channel| channel["state"] == "halted") {
                 self.model.borrow_mut().log(name).was_resumed = true;

@@ -30,7 +30,7 @@ impl Cluster {
         let unsettled = self.unsettled.get();
         let is_unchanged = self.is_founded.get() && !unsettled.members && !unsettled.definitions;
         let is_sound = || members.iter().all(|it| it.is_up() && !it.is_impaired());
-        if members.len() < 3 || offset(server) < FAR_SECONDS || !is_unchanged || !is_sound() {
+        if self.voters().len() < 3 || offset(server) < FAR_SECONDS || !is_unchanged || !is_sound() {
             return;
         }
         sleep(NOTICE_TIME).await;

@@ -87,7 +87,8 @@ impl Cluster {
     /// Whether the cluster must survive the loss of this server's data.
     pub(super) fn may_impair(&self, server: &Server) -> bool {
         let members = self.members();
-        members.len() >= 3 && members.iter().all(|other| *other == server || !other.is_impaired())
+        let has_majority = self.is_remote(server) || self.voters().len() >= 3;
+        has_majority && members.iter().all(|other| *other == server || !other.is_impaired())
     }
 
     fn check_impair(&self, server: &Server) -> Result<(), Skipped> {
@@ -117,7 +118,7 @@ impl Cluster {
         if !self.is_replicated.get() || members.iter().any(|server| server.is_impaired()) {
             return Err("it is no intact cluster");
         }
-        if members.len() < 3 {
+        if self.voters().len() < 3 {
             return Err("the loss of one vote would leave no majority");
         }
         let mut targets: Vec<Target> = Vec::new();
@@ -150,7 +151,8 @@ impl Cluster {
         }
         for server in self.members() {
             if self.get(server, "/api/v1/alerts").await.text().contains("disruptor cluster recover") {
-                self.update_unsettled(|it| it.lost_votes = false);
+                self.update_unsettled(|it| (it.lost_votes, it.recovery) = (false, true));
+                self.has_promoted.set(true);
                 // A recovery salvages only events from the logs of replicas without a vote. It can drop the
                 // last changes of a consumer group, even its creation.
                 self.model.borrow_mut().group = None;
@@ -251,7 +253,7 @@ impl Cluster {
     /// A healed cluster must survive the loss of a standby again. Its leader keeps what it knew of the others.
     pub(super) async fn try_healed_votes(&'static self) {
         let members = self.members();
-        if self.has_healed.get() && members.len() >= 3 {
+        if self.has_healed.get() && self.voters().len() >= 3 {
             let standby = members[fastrand::usize(1..members.len())];
             self.tell(&format!("  {standby} is killed, to see whether the cluster has healed"));
             standby.kill();

@@ -167,7 +167,7 @@ impl Cluster {
     }
 }
 
-fn cut_power(server: &Server) {
+pub(super) fn cut_power(server: &Server) {
     server.kill();
     server.host.lose_power().expect("the disk's files can be rearranged");
 }

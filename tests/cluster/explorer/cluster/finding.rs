@@ -37,12 +37,20 @@ pub(crate) enum Check {
     Deploy,
     /// A replica gives up its vote, although its disk is intact
     LostVote,
-    /// Servers that were to form one cluster have founded two
+    /// The balances of the bank's partitions don't add up, or a transfer isn't credited exactly once
+    Money,
+    /// A remote standby votes or leads, or a write waits for it
+    RemoteStandby,
+    /// A rebalance has succeeded, but the replicas or the leaders aren't spread evenly
+    Uneven,
+    /// Servers that were to form one cluster have founded two, or a lost site takes events after its return
     TwoClusters,
     /// The faults have ended, but a server doesn't work
     Unavailable,
-    /// The faults have ended, but the voters aren't the members
+    /// The faults have ended, but the voters aren't the members, or aren't as many as `replicas` says
     Voters,
+    /// The faults have ended, but a server keeps the files of a pipeline that it doesn't vote for
+    LeftBehind,
     /// The faults have ended, but a replica lacks committed events
     Behind,
     /// The faults have ended, but a stage, an input, a group or a timer doesn't finish its work
@@ -81,7 +89,16 @@ impl Check {
         use Check::*;
         matches!(
             self,
-            Lost | Changed | Doubled | Invented | TwoClusters | Unavailable | Voters | Behind | Stuck
+            Lost | Changed
+                | Doubled
+                | Invented
+                | Money
+                | TwoClusters
+                | Unavailable
+                | Voters
+                | LeftBehind
+                | Behind
+                | Stuck
         )
     }
 }

@@ -8,7 +8,7 @@ use super::server::Server;
 use crate::scenario::{Action, Fault, Who};
 use crate::tracer::tasks::{self, now, sleep};
 
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Writes are this far apart at first, and later a tenth of the time since the signal, up to the maximum.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(20);
@@ -34,7 +34,7 @@ impl Cluster {
         // While the builds differ, not every server may lead.
         let has_one_build = members.iter().all(|it| it.has_new_build.get() == stopping.has_new_build.get());
         let is_sound = self.is_whole.get() && members.iter().all(|it| it.is_up() && !it.is_impaired());
-        if members.len() >= 3 && is_sound && has_one_build {
+        if self.voters().len() >= 3 && is_sound && has_one_build {
             let upsets = self.upsets.get();
             tasks::spawn(async move { self.note(self.check_writes_go_on(stopping, upsets).await) });
         }

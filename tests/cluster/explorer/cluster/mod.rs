@@ -9,13 +9,16 @@
 //! | `corruption` | chooses the bytes that `damage` changes |
 //! | `model`, `service` | what clients were told, and what follows from it |
 //! | `status` | compares what servers say with what is so, at all times |
+//! | `placement`, `sites` | check which servers have a pipeline, and what a remote standby may do |
+//! | `bank` | checks the money of the service with partitions |
 //! | `builds` | deploys a service's new build, and checks the calls meanwhile |
-//! | `channels` | checks and resumes the channels between two services |
+//! | `channels` | checks and resumes the channels between services |
 //! | `effects` | checks that a former leader's effects stop |
 //! | `clocks`, `full_disks`, `handover` | check what a wrong clock, a small disk and a SIGTERM may cost |
 //! | `votes` | checks that a replica with an intact disk keeps its vote |
 //! | `settle`, `verify` | ends all faults, waits for the recovery, and reads every replica |
 
+mod bank;
 mod builds;
 mod channels;
 mod clocks;
@@ -31,9 +34,11 @@ mod http;
 mod load;
 mod model;
 mod operator;
+mod placement;
 mod server;
 mod service;
 mod settle;
+mod sites;
 mod status;
 #[cfg(test)]
 mod tests;
@@ -101,6 +106,10 @@ struct Cluster {
     /// The last server that was seen to lead the [main pipeline](Self::main_pipeline).
     leader: Cell<Option<&'static Server>>,
     is_replicated: Cell<bool>,
+    /// Whether the voters are the servers with `--second-site`.
+    has_changed_site: Cell<bool>,
+    /// Whether an operator has chosen a leader, which no rebalance moves then.
+    has_promoted: Cell<bool>,
     /// Whether the cluster has ever settled.
     is_founded: Cell<bool>,
     /// What servers list when they start, unless they have `--peers`.
@@ -137,6 +146,10 @@ struct Unsettled {
     /// A change has got no clear response, and may still take effect.
     request: bool,
     stopped_stages: bool,
+    /// A rebalance has begun, and hasn't ended.
+    moves: bool,
+    /// A recovery may continue a pipeline from a remote standby, which then votes for a while.
+    recovery: bool,
     /// A majority may lose its votes: by a slow copy, or because one server's identity file is damaged while
     /// the others have damage, too.
     lost_votes: bool,
@@ -178,10 +191,10 @@ impl Cluster {
         if let Some(retention) = &setup.routes {
             logs.extend(TARGETS.map(|name| (name.into(), Log::new(Kind::Stream, existence, retention))));
         }
-        for service in programs.service.iter().flat_map(Service::and_partner) {
+        for name in programs.service.iter().flat_map(Service::and_partner).flat_map(|it| &it.logs) {
             let retention = setup.log_retention.as_deref().unwrap_or("all");
-            logs.insert(service.name.clone(), Log::new(Kind::Calls, Existence::Live, retention));
-            logs.insert(service.outputs(), Log::new(Kind::Outputs, Existence::Live, "all"));
+            logs.insert(name.clone(), Log::new(Kind::Calls, Existence::Live, retention));
+            logs.insert(format!("{name}-outputs"), Log::new(Kind::Outputs, Existence::Live, "all"));
         }
         let forgets_keys = logs.values().any(|log| !log.keeps_all());
         Ok(Self {
@@ -192,7 +205,9 @@ impl Cluster {
             servers: RefCell::default(),
             members: RefCell::default(),
             leader: Cell::new(None),
-            is_replicated: Cell::new(setup.servers > 1),
+            is_replicated: Cell::new(setup.servers > 1 || setup.remote > 0),
+            has_changed_site: Cell::new(false),
+            has_promoted: Cell::new(false),
             is_founded: Cell::new(false),
             seeds: Cell::new(setup.gossip),
             has_next_version: Cell::new(false),
@@ -216,6 +231,9 @@ impl Cluster {
     async fn play(&'static self, scenario: &Scenario) {
         for _ in 0..self.setup.servers {
             self.add_member();
+        }
+        for _ in 0..self.setup.remote {
+            self.add_member().is_at_second_site.set(true);
         }
         tasks::spawn(self.watch_status());
         // A server that lists only itself begins as the only voter.
@@ -331,7 +349,7 @@ impl Cluster {
 
     /// Returns the pipeline whose leader the steps mean.
     fn main_pipeline(&self) -> &str {
-        self.service.as_ref().map_or(ORDERS, |service| &service.name)
+        self.service.as_ref().map_or(ORDERS, |service| &service.logs[0])
     }
 
     fn members(&self) -> Vec<&'static Server> {
@@ -348,6 +366,7 @@ impl Cluster {
         let named = match who {
             Who::Leader => vec![self.leader.get().filter(|it| members.contains(it)).unwrap_or(members[0])],
             Who::All => members,
+            Who::Remote => self.remote_standbys(),
             Who::Operator => vec![self.operator],
             Who::Places(places) => places.iter().map(|place| members[place % members.len()]).collect(),
         };

@@ -47,6 +47,7 @@ pub(super) struct Server {
     /// Whether it starts the service with the variable that gives other results.
     pub(super) has_other_build: Cell<bool>,
     pub(super) has_new_build: Cell<bool>,
+    pub(super) is_at_second_site: Cell<bool>,
     /// All that it has run, the latest last.
     processes: RefCell<Vec<Rc<Process>>>,
     /// Whether the latest process has been told to end, or is a command.
@@ -115,6 +116,7 @@ impl Server {
             former_names: RefCell::default(),
             has_other_build: Cell::new(false),
             has_new_build: Cell::new(false),
+            is_at_second_site: Cell::new(false),
             processes: RefCell::default(),
             is_ending: Cell::new(false),
             has_ignored_stop: Cell::new(false),
@@ -291,6 +293,9 @@ impl Cluster {
         let retention = self.model.borrow().logs[pipeline].retention.clone();
         let consistency = if self.is_replicated.get() { "quorum" } else { "local" };
         let mut definition = json!({"name": pipeline, "consistency": consistency, "retention": retention});
+        if let Some(replicas) = self.replicas() {
+            definition["replicas"] = replicas.into();
+        }
         if pipeline != ORDERS {
             return definition;
         }
@@ -333,6 +338,9 @@ impl Cluster {
             cluster["node"] = server.to_string().into();
             cluster["secrets"] = json!(*self.secrets.borrow());
             cluster["balance"] = (!self.setup.no_balance).into();
+            if server.is_at_second_site.get() {
+                cluster["second_site"] = true.into();
+            }
             config["server"]["cluster"] = cluster;
         }
         if self.setup.configured {
@@ -347,11 +355,15 @@ impl Cluster {
             }
             config["pipelines"] = entries.into();
         }
-        if let Some(retention) = &self.setup.log_retention {
-            let logs = self.service.iter().flat_map(Service::and_partner);
-            let mut pipelines = config["pipelines"].as_array().cloned().unwrap_or_default();
-            pipelines.extend(logs.map(|service| json!({"name": service.name, "retention": retention})));
-            config["pipelines"] = pipelines.into();
+        for service in self.service.iter().flat_map(Service::and_partner) {
+            let mut entry = json!({"name": service.name, "retention": self.setup.log_retention, "replicas": self.replicas()});
+            let fields = entry.as_object_mut().expect("it is an object");
+            fields.retain(|_, value| !value.is_null());
+            if fields.len() > 1 {
+                let mut pipelines = config["pipelines"].as_array().cloned().unwrap_or_default();
+                pipelines.push(entry);
+                config["pipelines"] = pipelines.into();
+            }
         }
         config
     }
@@ -404,7 +416,7 @@ impl Cluster {
         }
         self.note(server.check_output());
         let config = self.write_configuration(server, &self.configuration(server, peers));
-        let (program, command) = self.service.as_ref().map_or(("disruptor", "serve"), |it| (&it.name, ""));
+        let (program, command) = self.service.as_ref().map_or(("disruptor", "serve"), |it| (&it.program, ""));
         let gossip = self.gossip_flags(server, peers);
         let line =
             format!("{command} {gossip} --config {config} --data {DATA} --bind {}", server.http_address());

@@ -18,9 +18,16 @@ const RECENT_REPLIES: usize = 4;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Service {
-    /// The name of the service. Unless it is a partner, that is also the name of its file and of its program.
+    /// By default that of its program.
     #[serde(default)]
     pub(super) name: String,
+    /// Also the name of its file.
+    #[serde(skip)]
+    pub(super) program: String,
+    /// The service's name, or those of its partitions.
+    #[serde(skip)]
+    pub(super) logs: Vec<String>,
+    pub(super) partitions: Option<Partitions>,
     calls: Vec<String>,
     /// Inputs that refer to the number in an earlier reply `{"Ok": NUMBER}`.
     #[serde(default)]
@@ -44,6 +51,15 @@ pub(crate) struct Service {
     /// An environment variable with which the program gives other results for each call.
     pub(super) other_build: Option<String>,
     pub(super) new_build: Option<NewBuild>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Partitions {
+    /// The field of a call that has its key.
+    field: String,
+    /// The keys that the calls and queries use, for each partition.
+    pub(super) keys: Vec<Vec<String>>,
 }
 
 /// A build that adds to the service's input, and needs no version.
@@ -81,6 +97,8 @@ pub(super) struct Version {
 #[serde(deny_unknown_fields)]
 pub(super) struct Query {
     pub(super) name: Option<String>,
+    /// Chooses the partition.
+    pub(super) key: Option<String>,
     #[serde(default)]
     pub(super) body: String,
 }
@@ -90,7 +108,7 @@ impl Service {
         let path = directory.join(format!("{name}.toml"));
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         let text = fs::read_to_string(&path).map_err(|error| failed(&error))?;
-        let service: Self = toml::from_str(&text).map_err(|error| failed(&error))?;
+        let mut service: Self = toml::from_str(&text).map_err(|error| failed(&error))?;
         let is_valid = |call: &String| {
             call.contains(NUMBER) && serde_json::from_str::<Value>(&call.replace(NUMBER, "1")).is_ok()
         };
@@ -102,15 +120,53 @@ impl Service {
                 "`calls` needs JSON with `{NUMBER}`, which stands for a unique number"
             )));
         }
-        Ok(Self { name: name.to_owned(), ..service })
+        service.program = name.to_owned();
+        if service.name.is_empty() {
+            service.name = name.to_owned();
+        }
+        service.name_logs();
+        for it in service.and_partner() {
+            let calls = it.calls.iter().chain(&it.later_calls).map(|call| it.key_of(&fill(call, 1)));
+            let mut keys = calls.chain(it.queries.iter().map(|query| query.key.clone()));
+            if !keys.all(|key| it.partition_of(key.as_deref()).is_some()) {
+                return Err(failed(&"each call and each query needs one of the keys in `partitions`"));
+            }
+        }
+        Ok(service)
+    }
+
+    fn name_logs(&mut self) {
+        self.logs = match &self.partitions {
+            Some(it) => (0..it.keys.len()).map(|index| format!("{}-{index}", self.name)).collect(),
+            None => vec![self.name.clone()],
+        };
+        self.partner.iter_mut().for_each(|partner| partner.name_logs());
+    }
+
+    fn key_of(&self, call: &str) -> Option<String> {
+        let field = &self.partitions.as_ref()?.field;
+        Some(call.parse::<Value>().ok()?[field].as_str()?.to_owned())
+    }
+
+    fn partition_of(&self, key: Option<&str>) -> Option<usize> {
+        let Some(partitions) = &self.partitions else { return Some(0) };
+        partitions.keys.iter().position(|keys| keys.iter().any(|it| Some(it.as_str()) == key))
+    }
+
+    pub(super) fn log_of_key(&self, key: Option<&str>) -> &str {
+        &self.logs[self.partition_of(key).expect("the description lists each key")]
+    }
+
+    pub(super) fn log_of_call(&self, call: &str) -> &str {
+        self.log_of_key(self.key_of(call).as_deref())
     }
 
     pub(super) fn and_partner(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(self.partner.as_deref())
     }
 
-    pub(super) fn has_partner(&self) -> bool {
-        self.partner.is_some()
+    pub(super) fn has_channels(&self) -> bool {
+        self.partner.is_some() || self.partitions.is_some()
     }
 
     /// Returns this service or its partner.
@@ -127,12 +183,15 @@ impl Service {
         Some(fastrand::choice(&self.later_calls)?.replace(NUMBER, &reply["Ok"].as_u64()?.to_string()))
     }
 
-    pub(super) fn outputs(&self) -> String {
-        format!("{}-outputs", self.name)
-    }
-
     pub(super) fn draw_call(&self, number: u64) -> String {
         fill(fastrand::choice(&self.calls).expect("it has calls"), number)
+    }
+
+    /// Returns a call for the first of the service's logs.
+    pub(super) fn draw_first_call(&self, number: u64) -> String {
+        let mut calls: Vec<_> = self.calls.iter().map(|call| fill(call, number)).collect();
+        calls.retain(|call| self.log_of_call(call) == self.logs[0]);
+        fastrand::choice(calls).expect("the first partition has calls")
     }
 
     /// Now and then, returns the template of a call that only the new build knows.

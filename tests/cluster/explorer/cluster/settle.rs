@@ -42,7 +42,9 @@ impl Cluster {
         let (up, mut down): (Vec<_>, Vec<_>) = self.members().into_iter().partition(|server| server.is_up());
         let unsettled = self.unsettled.get();
         let is_unchanged = self.is_founded.get() && !unsettled.members && !unsettled.definitions;
-        if down.len() == 1 && up.len() >= 2 && is_unchanged && !up.iter().any(|server| server.is_impaired()) {
+        // Voters that have all restarted wait for a remote standby.
+        let lacks_one_voter = down.len() == 1 && !self.is_remote(down[0]) && self.voters().len() >= 3;
+        if lacks_one_voter && is_unchanged && !up.iter().any(|server| server.is_impaired()) {
             self.check_majority_works("with one server down").await;
         }
         fastrand::shuffle(&mut down);
@@ -84,6 +86,7 @@ impl Cluster {
         }
         // No new event may be needed for this, because it would hide a commit that a standby has missed.
         self.require(async || self.check_converged().await).await?;
+        self.require(async || self.check_placement().await).await?;
         self.model.borrow_mut().trust_all();
         for server in self.members() {
             self.require(async || {
@@ -126,6 +129,9 @@ impl Cluster {
                 // A service manager would do this.
                 self.start(server);
             }
+            if waited > HEALING_TIME {
+                self.vouch_for_site().await;
+            }
             if waited > HEALING_TIME && self.resume_channels().await {
                 return Err(Mended);
             }
@@ -154,7 +160,7 @@ impl Cluster {
         }
     }
 
-    /// Checks that all members are healthy, vote, and have all events that are known.
+    /// Checks that all members are healthy, vote if they should, and have all events that are known.
     pub(super) async fn check_converged(&self) -> Checked {
         let members = self.members();
         for server in &members {
@@ -170,6 +176,7 @@ impl Cluster {
                     excerpt(&json!(alerts).to_string())
                 );
             }
+            self.check_knows_sites(server).await?;
         }
         let logs: Vec<_> =
             self.model.borrow().logs.iter().map(|(name, log)| (name.clone(), log.kind, log.end())).collect();
@@ -198,10 +205,11 @@ impl Cluster {
         let has_leader = replica["leader"].is_string() && replica["problem"].is_null();
         ensure!(has_leader, Unavailable, "{server} has no working replica of {pipeline}: {replica}");
         let voters = replica["voters"].as_array().map_or(&[][..], Vec::as_slice);
-        let members = self.members();
-        let all_vote = members.iter().all(|member| voters.contains(&member.to_string().into()));
+        let members = self.voters();
+        let voting = members.iter().filter(|member| voters.contains(&member.to_string().into())).count();
+        // `check_placement` counts the voters of a pipeline that has `replicas`.
         check!(
-            all_vote && voters.len() == members.len(),
+            voting == voters.len() && (voting == members.len() || self.replicas().is_some()),
             Voters,
             "of {} members, {server} shows {replica}",
             members.len()
@@ -212,7 +220,10 @@ impl Cluster {
     async fn rank_members(&self) {
         let leader = self.leader_of(self.main_pipeline()).await;
         self.leader.set(leader);
-        self.members.borrow_mut().sort_by_key(|server| (Some(*server) != leader, server.host.name.clone()));
+        self.members.borrow_mut().sort_by_key(|server| {
+            let is_elsewhere = self.is_elsewhere(server, self.main_pipeline());
+            (Some(*server) != leader, self.is_remote(server), is_elsewhere, server.host.name.clone())
+        });
         let names: Vec<_> = self
             .members()
             .iter()

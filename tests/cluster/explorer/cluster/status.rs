@@ -57,7 +57,7 @@ impl View {
     }
 }
 
-fn replica_in(cluster: &Value, pipeline: &str) -> Value {
+pub(super) fn replica_in(cluster: &Value, pipeline: &str) -> Value {
     let mut replicas = cluster["pipelines"].as_array().into_iter().flatten();
     replicas.find(|replica| replica["name"] == pipeline).cloned().unwrap_or_default()
 }
@@ -66,6 +66,15 @@ impl Cluster {
     /// Returns `null` if the server has no replica, or doesn't respond.
     pub(super) async fn replica(&self, server: &Server, pipeline: &str) -> Value {
         replica_in(&self.get(server, "/api/v1/cluster").await.json(), pipeline)
+    }
+
+    /// Returns a server's view of the cluster, without what it has only heard of other servers' pipelines.
+    async fn own_replicas(&self, server: &Server) -> Value {
+        let mut cluster = self.get(server, "/api/v1/cluster").await.json();
+        if let Some(pipelines) = cluster.get_mut("pipelines").and_then(Value::as_array_mut) {
+            pipelines.retain(|it| !self.is_elsewhere(server, it["name"].as_str().unwrap_or_default()));
+        }
+        cluster
     }
 
     pub(super) async fn leader_of(&self, pipeline: &str) -> Option<&'static Server> {
@@ -109,7 +118,7 @@ impl Cluster {
             let views = join_all(running.map(async |server| View {
                 server,
                 is_healthy: self.get(server, "/health").await.is_ok(),
-                cluster: self.get(server, "/api/v1/cluster").await.json(),
+                cluster: self.own_replicas(server).await,
             }))
             .await;
             if !self.is_founded.get() {
@@ -120,6 +129,7 @@ impl Cluster {
                 if replica_in(&view.cluster, self.main_pipeline())["role"] == "leader" {
                     self.leader.set(Some(view.server));
                 }
+                self.note(self.check_no_remote_votes(view.server, &view.cluster));
                 let checks = [self.check_health(view), check_lag(view, &ends), check_voter(view, &views)];
                 for finding in checks.into_iter().filter_map(Result::err) {
                     let key = (view.server.to_string(), finding.check);
@@ -171,14 +181,17 @@ impl Cluster {
         }
     }
 
-    /// Whether another member runs, and the links to it are open in both directions.
+    /// Whether another voter runs, and the links to it are open in both directions. A site's only voter needs
+    /// none.
     fn has_peer(&self, server: &Server) -> bool {
         let network = &self.machines.network;
         let reaches = |other: &Server| {
             network.is_open(server.host, other.host) && network.is_open(other.host, server.host)
         };
         let responds = |other: &Server| other.process().is_some_and(|process| !process.is_paused());
-        self.members().into_iter().any(|other| other != server && responds(other) && reaches(other))
+        let voters = self.voters();
+        let needs_none = voters == [server] && self.members().len() > 1;
+        needs_none || voters.into_iter().any(|other| other != server && responds(other) && reaches(other))
     }
 }
 

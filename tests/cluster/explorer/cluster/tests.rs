@@ -6,10 +6,12 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::Check;
+use super::bank::{Unpaid, check_money, check_partition};
 use super::builds::NewCall;
 use super::effects::{count_late_calls, epochs_led};
 use super::finding::Checked;
 use super::model::{Existence, Kind, Log, Model, ORDERS, Replica, Sent};
+use super::placement::{Placed, check_even_leaders, check_even_replicas};
 use super::service::{check_ledger, check_shop};
 
 /// The events `a`, `b` and `c` were sent, and the first two are known to be at 0 and 1.
@@ -100,6 +102,42 @@ fn the_books_of_the_shop_show_a_lost_or_repeated_message() {
     assert_eq!(check(json!({}), 25, 50, "2"), Some(Check::Lost));
     assert_eq!(check(json!({"3": 5}), 20, 50, "2"), Some(Check::Lost));
     assert_eq!(check(json!({}), 20, 50, "1"), Some(Check::Lost));
+}
+
+#[test]
+fn the_banks_model_finds_wrong_balances_and_lost_or_repeated_credits() {
+    let check = |credits: u64, reply: &str, balance: &str, totals| {
+        let mut inputs = BTreeMap::from([(0, json!({"from": "bank", "to": "eve", "cents": 5}))]);
+        inputs.extend((1..=credits).map(|at| (at, json!(r#"@message {"to":"eve","cents":5}"#))));
+        let mut calls = Log::new(Kind::Calls, Existence::Live, "all");
+        calls.note_reply(0, reply.to_owned())?;
+        calls.note_answer(9, r#""eve""#, balance.to_owned())?;
+        let mut unpaid = Unpaid::new();
+        check_partition(&["bank".to_owned(), "eve".to_owned()], &inputs, &calls, &mut unpaid)?;
+        check_money(&unpaid, &totals)
+    };
+    let ok = r#"{"Ok":null}"#;
+    assert_eq!(failed(check(1, ok, "5", json!([-5, 5]))), None);
+    assert_eq!(failed(check(1, ok, "0", json!([0]))), Some(Check::WrongReply));
+    assert_eq!(failed(check(1, r#"{"Err":""}"#, "5", json!([0]))), Some(Check::WrongReply));
+    assert_eq!(failed(check(0, ok, "0", json!([0]))), Some(Check::Money));
+    assert_eq!(failed(check(2, ok, "10", json!([0]))), Some(Check::Money));
+    assert_eq!(failed(check(1, ok, "5", json!([-5, 10]))), Some(Check::Money));
+}
+
+#[test]
+fn an_uneven_spread_is_found() {
+    let names = |letters: &str| Vec::from_iter(letters.chars().map(String::from));
+    // Each pipeline's first voter leads.
+    let on = |all: &[&str]| {
+        let placed = |it: &str| Placed { leader: it[..1].to_owned(), voters: names(it) };
+        all.iter().map(|it| (it.to_string(), placed(it))).collect()
+    };
+    assert_eq!(failed(check_even_replicas(&on(&["abc", "dab"]), &names("abcd"))), None);
+    assert_eq!(failed(check_even_replicas(&on(&["abc", "bac"]), &names("abcd"))), Some(Check::Uneven));
+    assert_eq!(failed(check_even_replicas(&on(&["abc"]), &names("bcd"))), Some(Check::Uneven));
+    assert_eq!(failed(check_even_leaders(&on(&["abc", "bac"]))), None);
+    assert_eq!(failed(check_even_leaders(&on(&["abc", "acb"]))), Some(Check::Uneven));
 }
 
 #[test]

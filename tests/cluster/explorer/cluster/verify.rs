@@ -44,7 +44,7 @@ impl Cluster {
         if ["ledger", "bank"].contains(&self.main_pipeline()) {
             self.require(async || self.check_ledger().await).await?;
         }
-        if self.service.as_ref().is_some_and(Service::has_partner) {
+        if self.service.as_ref().is_some_and(Service::has_channels) {
             self.require(async || self.check_channels().await).await?;
         }
         Ok(())

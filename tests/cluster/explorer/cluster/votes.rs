@@ -53,6 +53,7 @@ fn keeps_disks_intact(action: &Action) -> bool {
         | Action::Fill
         | Action::Start { .. }
         | Action::Promote { .. }
+        | Action::Rebalance { .. }
         | Action::Change { .. }
         | Action::Reconfigure { .. }
         | Action::Edit { .. }

@@ -104,7 +104,7 @@ const ACTIONS: &[Kind] = &[
         ],
     ),
     kind(6, Needs::Single, &["convert"]),
-    kind(4, Needs::Cluster, &["add {one}", "leave {one}", "leave {one},{one}", "remove {one}"]),
+    kind(4, Needs::Cluster, &["add {one} {|||--remote}", "leave {one}", "leave {one},{one}", "remove {one}"]),
     kind(3, Needs::Cluster, &["replace {one} {|--dead}"]),
     kind(2, Needs::Cluster, &["rename {one}", "move {one}"]),
     kind(
@@ -118,6 +118,30 @@ const ACTIONS: &[Kind] = &[
     ),
     kind(1, Needs::Cluster, &["rotate-secret"]),
 ];
+
+/// Every seed with `--replicas` turns this on.
+const MOVES: Kind = kind(
+    0,
+    Needs::Nothing,
+    &[
+        "rebalance {one} --without {one}",
+        "rebalance {one} --without {one}",
+        "rebalance {one} --without {one}\nrebalance {one}",
+        "add {one}\n{settle|wait {time}}\nrebalance {one}",
+        "{leave|remove} {one}",
+    ],
+);
+
+/// Every seed with `--remote` turns this on.
+const SITES: Kind = kind(
+    0,
+    Needs::Nothing,
+    &[
+        "settle\n{cut|pause|power|delay 2s|disk hung} remote {span}\nwait 4s",
+        "{cut|delay 300ms} remote\nburst {3|20}\nlose-site {||--empty}",
+        "lose-site {|--caught-up} {||--empty}",
+    ],
+);
 
 /// Every scenario may have these.
 const COMMON: Kind = kind(0, Needs::Nothing, &["start {some}", "burst {1|3|20}", "burst {1|3|20}", "settle"]);
@@ -139,24 +163,32 @@ const FOUNDING: Kind = kind(
 const RESEND: &str = "wait {10s|20s|30s}\nstop {all|leader} --for {time}\nresend {one}";
 
 /// The option for the service with a new build, which each of its seeds deploys between the other steps.
-const DEPLOYED: &str = "service bank";
+const DEPLOYED: &str = "service fees";
+
+/// The service with partitions, which half of the seeds with `--replicas` or `--remote` run.
+const PARTITIONED: &str = "bank";
+
+const MAX_SERVERS: usize = 7;
 
 /// The option for the service that logs its requests as they are, so that padding makes its log grow.
 const RAW_INPUTS: &str = "service ledger";
 
 struct Draw {
     random: Rng,
+    /// Includes the remote standbys.
     servers: usize,
     options: Vec<String>,
 }
 
 /// `services` are the names of the services that may run.
 pub(crate) fn generate(seed: u64, services: &[String]) -> Scenario {
-    let mut random = Rng::with_seed(seed);
-    let servers = random.choice([1, 1, 1, 3, 3, 3, 3, 3, 3, 5]).expect("there are choices");
-    let options = vec![format!("seed {seed}"), format!("servers {servers}")];
-    let mut draw = Draw { random, servers, options };
-    draw.cluster(services);
+    let mut draw = Draw { random: Rng::with_seed(seed), servers: 0, options: vec![format!("seed {seed}")] };
+    if draw.chance(30) {
+        draw.spread_servers(services);
+    } else {
+        draw.plain_servers(services);
+    }
+    draw.cluster();
     let steps = draw.steps();
     let text = format!("cluster --{}\n{steps}", draw.options.join(" --"));
     Scenario::parse(&text).unwrap_or_else(|error| panic!("seed {seed} draws an invalid scenario: {error}"))
@@ -182,10 +214,38 @@ impl Draw {
         self.options.iter().any(|it| it == DEPLOYED)
     }
 
-    fn cluster(&mut self, services: &[String]) {
-        if !services.is_empty() {
-            self.option(35, &format!("service {{{}}}", services.join("|")));
+    fn service(&mut self, percent: u32, services: &[String]) {
+        if !services.is_empty() && !self.has("service") {
+            self.option(percent, &format!("service {{{}}}", services.join("|")));
         }
+    }
+
+    fn plain_servers(&mut self, services: &[String]) {
+        self.servers = self.random.choice([1, 1, 1, 3, 3, 3, 3, 3, 3, 5]).expect("there are choices");
+        self.options.push(format!("servers {}", self.servers));
+        self.service(35, services);
+    }
+
+    /// Draws a cluster with placement, a second site, or both.
+    fn spread_servers(&mut self, services: &[String]) {
+        let is_placed = self.chance(65);
+        let voters = if is_placed { self.random.usize(4..=MAX_SERVERS) } else { 3 };
+        let has_sites = !is_placed || self.chance(35);
+        let remote = if has_sites { self.random.usize(1..=3).min(MAX_SERVERS - voters) } else { 0 };
+        self.servers = voters + remote;
+        self.options.push(format!("servers {voters}"));
+        self.options.extend((remote > 0).then(|| format!("remote {remote}")));
+        if is_placed {
+            self.option(100, if voters > 5 { "replicas {3|3|3|4|5}" } else { "replicas 3" });
+        }
+        // Only the voters of a service hold up a new build's calls, and the check `deploy` expects all to.
+        let services = services.iter().filter(|name| format!("service {name}") != DEPLOYED).cloned();
+        let (partitioned, others): (Vec<_>, Vec<_>) = services.partition(|name| name == PARTITIONED);
+        self.service(50, &partitioned);
+        self.service(35, &others);
+    }
+
+    fn cluster(&mut self) {
         self.option(12, "gossip {all|first|ring}");
         if self.has("gossip") {
             self.option(40, "expect");
@@ -253,7 +313,12 @@ impl Draw {
 
     fn steps(&mut self) -> String {
         let faults = self.swarm(FAULTS, 2);
-        let actions = self.swarm(ACTIONS, 3);
+        let mut actions = self.swarm(ACTIONS, 3);
+        // Each is drawn as often as all the other actions together.
+        let others = actions.len();
+        for (option, kind) in [("replicas", &MOVES), ("remote", &SITES)] {
+            actions.extend(vec![kind; if self.has(option) { others } else { 0 }]);
+        }
         let mut lines = vec![self.expand("burst {1|3|20}")];
         if self.chance(25) {
             lines.push(self.expand("group a {|--idle}"));
@@ -310,7 +375,8 @@ impl Draw {
         let template = match name {
             "time" => return Some(self.time(0.03, 12.0)),
             "long" => return Some(self.time(6.0, 150.0)),
-            "one" if self.servers == 5 => "{leader|a|b|c|d|e}",
+            "one" if self.servers > 5 => "{leader|a|b|c|d|e|f|g}",
+            "one" if self.servers > 3 => "{leader|a|b|c|d|e}",
             "one" => "{leader|a|b|c}",
             "some" => "{{one}|{one}|{one}|{one},{one}|all}",
             "start" => "{|\nstart all}",

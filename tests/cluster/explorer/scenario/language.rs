@@ -18,8 +18,14 @@ pub(crate) struct Setup {
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
     #[arg(long, default_value = "3")]
-    #[arg(value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|count| count.parse::<usize>()))]
+    #[arg(value_parser = PossibleValuesParser::new(SERVER_COUNTS).try_map(|count| count.parse::<usize>()))]
     pub(crate) servers: usize,
+    /// Start so many further servers with `--second-site`
+    #[arg(long, default_value_t = 0, value_parser = value_parser!(u8).range(..=3))]
+    pub(crate) remote: u8,
+    /// Put each pipeline on only so many servers
+    #[arg(long, value_parser = value_parser!(u8).range(3..))]
+    pub(crate) replicas: Option<u8>,
     /// Run this service's program instead of `disruptor serve`
     #[arg(long)]
     pub(crate) service: Option<String>,
@@ -88,6 +94,8 @@ pub(crate) struct Setup {
     pub(crate) connect: bool,
 }
 
+const SERVER_COUNTS: [&str; 6] = ["1", "3", "4", "5", "6", "7"];
+
 /// Beyond these, a cluster needn't recover in the time that the checks allow.
 const MAX_SYNC_TIME: Duration = Duration::from_millis(100);
 const MAX_LOOKUP_TIME: Duration = Duration::from_secs(5);
@@ -120,8 +128,9 @@ pub(crate) enum Names {
     OwnLoopback,
 }
 
-/// The other lines. SERVERS is `leader`, `all`, `operator` for the machine of the CLI, or letters such as `a`
-/// or `b,c`. `a` led when the cluster was last whole, and the next letters are its standbys
+/// The other lines. SERVERS is `leader`, `all`, `remote` for the remote standbys, `operator` for the machine of
+/// the CLI, or letters such as `a` or `b,c`. `a` led when the cluster was last whole. The next letters are its
+/// standbys, then the servers without a replica, and last the remote standbys
 #[derive(Clone, Parser)]
 #[command(name = "", no_binary_name = true, disable_help_subcommand = true)]
 pub(crate) enum Action {
@@ -306,8 +315,19 @@ pub(crate) enum Action {
     /// Add a server, which is told only of this one
     Add {
         peer: Who,
+        /// It is at the other site
+        #[arg(long)]
+        remote: bool,
     },
-    /// Run `cluster leave` against these servers at once, and stop those that have left for good
+    /// Run `cluster rebalance`. If it fails, the operator repeats it when the cluster settles
+    Rebalance {
+        server: Who,
+        /// Move all replicas away from these servers
+        #[arg(long)]
+        without: Option<Who>,
+    },
+    /// Move the replicas away from these servers, run `cluster leave` against them at once, and stop those that
+    /// have left for good
     Leave {
         servers: Who,
     },
@@ -330,11 +350,21 @@ pub(crate) enum Action {
     Move {
         server: Who,
     },
-    /// Lose all servers but these, and run `cluster recover` against the first
+    /// Lose all voters but these, and run `cluster recover` against the first
     Recover {
         survivors: Who,
         #[command(flatten)]
         options: RecoverOptions,
+    },
+    /// Cut the power of all voters, and run `cluster recover` against a remote standby. The lost site then
+    /// returns, at first without a link to the other
+    LoseSite {
+        /// First stop the load, and wait until no lag remains. Nothing may then be lost
+        #[arg(long)]
+        caught_up: bool,
+        /// Its servers return with empty disks
+        #[arg(long)]
+        empty: bool,
     },
     /// Change the secret, in three rolling restarts
     RotateSecret,
@@ -535,24 +565,26 @@ impl Pipeline {
 pub(crate) enum Who {
     Leader,
     All,
+    Remote,
     Operator,
     /// Places among the members. They wrap around if there are fewer.
     Places(Vec<usize>),
 }
 
 impl FromStr for Who {
-    type Err = String;
+    type Err = &'static str;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let place = |letter: &str| match letter.as_bytes() {
             [letter @ b'a'..=b'i'] => Ok(usize::from(letter - b'a')),
             _ => {
-                Err("write `leader`, `all`, `operator`, or letters from `a` to `i`, such as `b,c`".to_owned())
+                Err("write `leader`, `all`, `remote`, `operator`, or letters from `a` to `i`, such as `b,c`")
             }
         };
         match text {
             "leader" => Ok(Self::Leader),
             "all" => Ok(Self::All),
+            "remote" => Ok(Self::Remote),
             "operator" => Ok(Self::Operator),
             _ => text.split(',').map(place).collect::<Result<_, _>>().map(Self::Places),
         }

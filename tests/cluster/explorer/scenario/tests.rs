@@ -8,7 +8,7 @@ use super::{Action, Scenario, Setup, generate, shrink};
 fn seeds_draw_every_step_and_every_option() {
     let mut words = BTreeSet::new();
     for seed in 0..1000 {
-        let text = generate(seed, &["bank".to_owned(), "ledger".to_owned()]).to_string();
+        let text = generate(seed, &["bank", "fees", "ledger"].map(str::to_owned)).to_string();
         words.extend(text.split_whitespace().map(|word| word.trim_start_matches("--").to_owned()));
     }
     let steps = Action::command();
@@ -30,7 +30,7 @@ fn an_error_names_its_line_and_its_cause() {
     for (text, expected) in [
         ("", "it is empty"),
         ("kill a", "line 1: a scenario begins"),
-        ("cluster --servers 2", "possible values: 1, 3, 5"),
+        ("cluster --servers 2", "possible values: 1, 3, 4, 5, 6, 7"),
         ("cluster\n\nkil a", "line 3: error: unrecognized subcommand 'kil'"),
         ("cluster\nkill n1", "letters from `a` to `i`"),
         ("cluster\nwait 1s | 5ms wipe a", "`wipe a` can't interrupt"),

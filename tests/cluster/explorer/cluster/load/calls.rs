@@ -17,7 +17,7 @@ impl Cluster {
         server: Option<&'static Server>,
     ) -> Result<(), String> {
         let number = self.next_number();
-        let later_call = service.draw_later_call(&self.model.borrow().logs[&service.name]);
+        let later_call = service.draw_later_call(&self.model.borrow().logs[&service.logs[0]]);
         let body = later_call.unwrap_or_else(|| service.draw_call(number));
         self.call_with_key(service, format!("call-{number}"), &body, server).await
     }
@@ -57,10 +57,11 @@ impl Cluster {
         let request = Request { line: format!("POST {API}/{}/call", service.name), key: Some(&key), body };
         self.note_sent(&key);
         let names = slice::from_ref(&key);
-        let sent = self.send_until_answered(&service.name, server, &request, names).await;
+        let log = service.log_of_call(body);
+        let sent = self.send_until_answered(log, server, &request, names).await;
         if let Some(acknowledged) = sent.map_err(|response| response.to_string())? {
-            self.note_answered(&service.name, &acknowledged, &key);
-            let answered = self.keep_for_retry(&service.name, &request, names);
+            self.note_answered(log, &acknowledged, &key);
+            let answered = self.keep_for_retry(log, &request, names);
             if server.is_none() && fastrand::u8(..5) == 0 {
                 self.retry(&answered).await;
             }
@@ -98,19 +99,22 @@ impl Cluster {
         let is_linearizable = self.is_replicated.get() && fastrand::u8(..4) > 0;
         let name = query.name.as_ref().map(|name| format!("/{name}")).unwrap_or_default();
         let parameter = if is_linearizable { "?timeout=0.3" } else { "?stale=true" };
+        let key = query.key.as_ref().map(|key| format!("&key={key}")).unwrap_or_default();
+        let log = service.log_of_key(query.key.as_deref());
         let era = self.model.borrow().era;
+        let trusted_reads = self.model.borrow().logs[log].trusts_reads;
         // A standby that has read an event may not have applied it, so only answered calls count.
-        let answered = self.model.borrow().logs[&service.name].replies.keys().next_back().copied();
-        if !self.model.borrow().trusts(&service.name, era) || !server.is_up() {
+        let answered = self.model.borrow().logs[log].replies.keys().next_back().copied();
+        if !self.model.borrow().trusts(log, era) || !server.is_up() {
             return Ok(());
         }
         let response = self
-            .ask(server, format!("POST {API}/{}/query{name}{parameter}", service.name), &query.body)
+            .ask(server, format!("POST {API}/{}/query{name}{parameter}{key}", service.name), &query.body)
             .await;
         let is_refused = [400, 404].contains(&response.status) && self.is_whole.get();
         ensure!(!is_refused, CommandFailed, "{server} refuses the query `{name}{}`: {response}", query.body);
         let mut model = self.model.borrow_mut();
-        if !response.is_ok() || !model.trusts(&service.name, era) {
+        if !response.is_ok() || !model.trusts(log, era) {
             return Ok(());
         }
         let answer = response.json();
@@ -121,9 +125,9 @@ impl Cluster {
             StaleRead,
             "{server} has seen {seen}, after call {answered}"
         );
-        if server.is_apart.get() {
+        if server.is_apart.get() || !trusted_reads {
             return Ok(());
         }
-        model.log(&service.name).note_answer(seen, &(name + &query.body), answer["reply"].to_string())
+        model.log(log).note_answer(seen, &(name + &query.body), answer["reply"].to_string())
     }
 }

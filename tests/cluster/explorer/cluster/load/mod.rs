@@ -16,6 +16,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::Cluster;
+use super::finding::check;
 use super::http::{Request, Response};
 use super::model::{Kind, Sent};
 use super::server::Server;
@@ -212,7 +213,12 @@ impl Cluster {
                 let counts = was_trusted && !is_local && self.model.borrow().trusts(pipeline, era);
                 return Ok(counts.then_some(Acknowledged { server, response, earlier_end }));
             }
-            if is_call && was_trusted && self.model.borrow().trusts(pipeline, era) {
+            let is_trusted = was_trusted && self.model.borrow().trusts(pipeline, era);
+            // The cluster stays whole during a move.
+            if is_trusted && self.setup.replicas.is_some() && self.is_whole.get() {
+                self.note(check!(response.status != 404, CommandFailed, "{server} responds with {response}"));
+            }
+            if is_call && is_trusted {
                 let is_first_attempt = !self.model.borrow().sent[&names[0]].is_retried;
                 self.note(self.note_refusal(&names[0], &response.json()["code"], is_first_attempt));
             }

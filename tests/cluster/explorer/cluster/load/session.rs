@@ -1,5 +1,5 @@
 //! Calls a service over a WebSocket, as `docs/reference/protocol.md` describes. Calls are in flight together,
-//! and are sent again after each reconnect.
+//! and are sent again after each reconnect. Of a service with partitions, it calls the first.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -137,7 +137,7 @@ impl Cluster {
     ) -> io::Result<()> {
         let open = async {
             let mut connection = self.connect(server).await?;
-            connection.send(&format!("GET {API}/{}/connect", service.name), UPGRADE, "").await?;
+            connection.send(&format!("GET {API}/{}/connect", service.logs[0]), UPGRADE, "").await?;
             let is_upgraded = connection.response().await?.status == 101;
             if is_upgraded { Ok(connection) } else { Err(io::Error::from(ErrorKind::ConnectionRefused)) }
         };
@@ -154,7 +154,7 @@ impl Cluster {
         caller.resent_below = caller.calls;
         let mut is_welcome = false;
         let mut heard_at = now();
-        while self.model.borrow().trusts(&service.name, caller.era) && now() < heard_at + SILENCE {
+        while self.model.borrow().trusts(&service.logs[0], caller.era) && now() < heard_at + SILENCE {
             let has_input = connection.has_input()
                 || match select(pin!(connection.receive_more()), pin!(sleep(up_to(pace * 2)))).await {
                     Either::Left((received, _)) => received.map(|()| true)?,
@@ -169,7 +169,7 @@ impl Cluster {
             }
             let message = timeout(SILENCE, receive(&mut connection)).await.ok_or(ErrorKind::TimedOut)??;
             heard_at = now();
-            if !self.model.borrow().trusts(&service.name, caller.era) {
+            if !self.model.borrow().trusts(&service.logs[0], caller.era) {
                 break;
             }
             for frame in Frames::new(&message) {
@@ -196,7 +196,7 @@ impl Cluster {
     ) -> io::Result<()> {
         let number = caller.calls;
         let (unique, new) = (self.next_number(), service.draw_new_template());
-        let input = new.map_or_else(|| service.draw_call(unique), |template| fill(template, unique));
+        let input = new.map_or_else(|| service.draw_first_call(unique), |template| fill(template, unique));
         let name = name_of(&input.parse().expect("it is JSON"));
         self.note_sent(&name);
         self.model.borrow_mut().new_calls.extend(new.map(|_| (name, NewCall::new(&input))));
@@ -247,13 +247,13 @@ impl Cluster {
                 }
                 let mut model = self.model.borrow_mut();
                 model.observe(
-                    &service.name,
+                    &service.logs[0],
                     sequence.cast_unsigned(),
                     &name,
                     &format!("a reply from {server}"),
                 )?;
                 let reply: Value = serde_json::from_slice(payload).unwrap_or_default();
-                model.log(&service.name).note_reply(sequence.cast_unsigned(), reply.to_string())?;
+                model.log(&service.logs[0]).note_reply(sequence.cast_unsigned(), reply.to_string())?;
             }
             _ => {}
         }

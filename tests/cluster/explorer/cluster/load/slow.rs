@@ -75,7 +75,7 @@ impl Cluster {
         let Some(service) = &self.service else {
             return connection.send(&format!("GET {API}/{ORDERS}/events?follow=true"), UPGRADE, "").await;
         };
-        connection.send(&format!("GET {API}/{}/connect", service.name), UPGRADE, "").await?;
+        connection.send(&format!("GET {API}/{}/connect", service.logs[0]), UPGRADE, "").await?;
         connection.response().await?;
         let client = fastrand::u128(1..);
         let hello = Frame::Hello {

@@ -155,6 +155,9 @@ impl Cluster {
         if self.setup.configured {
             return Err("the configuration defines the pipelines");
         }
+        if self.is_remote(server) {
+            return Err("no pipeline begins on a remote standby");
+        }
         let backup = self.last_backup(server).await?;
         if backup.is_replicated != self.is_replicated.get() {
             return Err("the backup has the pipelines of a single server");
@@ -247,6 +250,9 @@ impl Cluster {
     }
 
     pub(super) async fn restore_cluster(&'static self, server: &'static Server) -> Result<(), Skipped> {
+        if server.is_at_second_site.get() || self.has_changed_site.get() {
+            return Err("a cluster begins at the first site");
+        }
         let backup = self.last_backup(server).await?;
         let members = self.members();
         self.hold_and_stop(&members).await;

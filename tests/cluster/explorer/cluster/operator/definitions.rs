@@ -250,7 +250,11 @@ impl Cluster {
     pub(in crate::cluster) async fn try_new_pipeline(&'static self) -> Result<(), Mended> {
         let name = format!("new-{}", self.next_number());
         let consistency = self.definition(ORDERS)["consistency"].take();
-        let definition = json!({"name": name, "consistency": consistency}).to_string();
+        let mut definition = json!({"name": name, "consistency": consistency});
+        if let Some(replicas) = self.replicas() {
+            definition["replicas"] = replicas.into();
+        }
+        let definition = definition.to_string();
         self.require(async || self.check_accepts(format!("POST {API}"), &definition).await).await?;
         for server in self.members() {
             self.require(async || {

@@ -19,6 +19,9 @@ impl Cluster {
     fn service_with_other_build(&self) -> Result<&Service, Skipped> {
         let service = self.intact_service()?;
         service.other_build.as_ref().ok_or("the service's description has no `other_build`")?;
+        if self.replicas().is_some() || !self.remote_standbys().is_empty() {
+            return Err("not every server votes for the service");
+        }
         Ok(service)
     }
 

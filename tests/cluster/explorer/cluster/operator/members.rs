@@ -8,14 +8,14 @@ use futures_util::future::join_all;
 
 use crate::cluster::finding::{Checked, check};
 use crate::cluster::http::API;
-use crate::cluster::model::{Existence, Kind, ORDERS};
+use crate::cluster::model::{Existence, ORDERS};
 use crate::cluster::server::{Ran, Server, excerpt};
 use crate::cluster::{Cluster, Skipped};
 use crate::scenario::{MissedChange, RecoverOptions};
 use crate::tracer::tasks::sleep;
 use crate::tracer::{DiskState, Exit, Image};
 
-const MAX_MEMBERS: usize = 6;
+const MAX_MEMBERS: usize = 7;
 
 /// An exit code of the CLI.
 const NOT_FOUND: i32 = 5;
@@ -24,10 +24,13 @@ const NOT_FOUND: i32 = 5;
 pub(super) const START_TIME: Duration = Duration::from_secs(1);
 
 /// After this time without a majority, the servers raise their alert.
-const ALERT_TIME: Duration = Duration::from_secs(4);
+pub(super) const ALERT_TIME: Duration = Duration::from_secs(4);
 
 /// In this time, a healthy disk syncs all that a server has queued.
 const SYNC_TIME: Duration = Duration::from_millis(200);
+
+/// The sequence after the last event, by pipeline.
+type Ends = BTreeMap<String, u64>;
 
 impl Cluster {
     pub(super) fn check_replicated(&self) -> Result<(), Skipped> {
@@ -79,12 +82,13 @@ impl Cluster {
         Ok(())
     }
 
-    pub(super) fn add(&self, peer: &Server) -> Result<(), Skipped> {
+    pub(super) fn add(&self, peer: &Server, is_remote: bool) -> Result<(), Skipped> {
         self.check_replicated()?;
         if self.members().len() >= MAX_MEMBERS {
             return Err("the cluster is large enough");
         }
         let new = self.add_member();
+        new.is_at_second_site.set(is_remote != self.has_changed_site.get());
         self.replace_data(new, &Image::empty_directory());
         self.update_unsettled(|it| it.members = true);
         self.tell(&format!("  the new server is {new}"));
@@ -101,13 +105,17 @@ impl Cluster {
 
     /// The command must refuse if the others can't continue, so it may be run at any time.
     pub(super) async fn leave(&self, servers: &[&'static Server]) -> Result<(), Skipped> {
-        let members = self.members();
-        if members.len() < 3 || !servers.iter().all(|server| members.contains(server)) {
+        let (members, voters) = (self.members(), self.voters());
+        let (leaving, others): (Vec<_>, Vec<_>) = voters.iter().copied().partition(|it| servers.contains(it));
+        let is_too_small = voters.len() < 3 && !leaving.is_empty();
+        if is_too_small || servers.is_empty() || !servers.iter().all(|server| members.contains(server)) {
             return Err("too few servers would remain, or these are no members");
         }
-        let others: Vec<_> = members.iter().filter(|member| !servers.contains(member)).collect();
         if others.len() < 3 && others.iter().any(|other| other.has_latent_damage()) {
             return Err("the others wouldn't be a good majority");
+        }
+        if !self.empty_for_leave(&leaving).await? {
+            return Ok(());
         }
         // A deletion that is under way may take effect after the probe.
         let has_orders = self.model.borrow().logs[ORDERS].existence == Existence::Live;
@@ -175,7 +183,7 @@ impl Cluster {
         if is_dead {
             self.retire(server);
         }
-        self.add(self.any_member())?;
+        self.add(self.any_member(), self.is_remote(server))?;
         if is_dead {
             self.run_remove(server).await;
         }
@@ -223,19 +231,21 @@ impl Cluster {
         mut survivors: Vec<&'static Server>,
         options: RecoverOptions,
     ) -> Result<(), Skipped> {
-        let members = self.members();
-        survivors.retain(|server| members.contains(server));
-        survivors.truncate(members.len() / 2);
+        let (members, voters) = (self.members(), self.voters());
+        survivors.retain(|server| voters.contains(server));
+        survivors.truncate(voters.len() / 2);
         if options.damaged {
             survivors.truncate(1);
         }
         if survivors.is_empty() || members.iter().any(|server| server.is_impaired()) {
             return Err("no intact minority would survive");
         }
-        self.begin_era();
-        self.model.borrow_mut().is_suspended = true;
-        self.update_unsettled(|it| it.members = true);
-        self.list_all_as_seeds();
+        survivors.extend(self.remote_standbys());
+        let sources = if options.resolve { &survivors[..1] } else { &survivors[..] };
+        if !self.replicated().iter().all(|name| sources.iter().any(|it| !self.is_elsewhere(it, name))) {
+            return Err("a pipeline would lose all its replicas");
+        }
+        self.begin_recovery();
         let lost: Vec<_> = members.into_iter().filter(|server| !survivors.contains(server)).collect();
         // Only one comes back, because two could form a majority of their own.
         if options.comeback {
@@ -253,17 +263,7 @@ impl Cluster {
             }
         }
         let chosen = survivors[0];
-        let ends = loop {
-            let faults = self.disturbances();
-            self.start_survivors(&survivors).await;
-            let ends = self.ends_on(if options.resolve { &survivors[..1] } else { &survivors }).await;
-            // A leader shows an event that two standbys have, even if its own disk doesn't have it yet.
-            sleep(SYNC_TIME).await;
-            if self.disturbances() == faults {
-                break ends;
-            }
-        };
-        self.tell(&format!("  the survivors have {ends:?}"));
+        let ends = self.lasting_ends(&survivors, sources).await;
         if options.damaged {
             self.damage_survivor(chosen, options.checkpoint).await;
         }
@@ -275,10 +275,7 @@ impl Cluster {
             // It refuses for a pipeline that has a leader, which then loses nothing.
             self.command(chosen, &format!("cluster resolve --yes {pipeline}")).await;
         }
-        self.insist("cluster recover", async || self.run_recover(chosen, &survivors).await).await;
-        for (pipeline, log) in &mut self.model.borrow_mut().logs {
-            log.rewind(ends.get(pipeline).copied().unwrap_or(0));
-        }
+        self.continue_from(&survivors, &ends).await;
         // The model stays suspended until the cluster has settled, because a survivor may serve dropped
         // events until it has found the new history.
         lost.iter().for_each(|server| server.is_held.set(false));
@@ -286,8 +283,43 @@ impl Cluster {
         Ok(())
     }
 
+    pub(super) fn begin_recovery(&self) {
+        self.begin_era();
+        self.model.borrow_mut().is_suspended = true;
+        self.update_unsettled(|it| (it.members, it.recovery) = (true, true));
+        self.has_promoted.set(true);
+        self.list_all_as_seeds();
+    }
+
+    /// Starts the survivors, and returns the ends that the `sources` among them have durably.
+    pub(super) async fn lasting_ends(
+        &'static self,
+        survivors: &[&'static Server],
+        sources: &[&Server],
+    ) -> Ends {
+        loop {
+            let faults = self.disturbances();
+            self.start_survivors(survivors).await;
+            let ends = self.ends_on(sources).await;
+            // A leader shows an event that two standbys have, even if its own disk doesn't have it yet.
+            sleep(SYNC_TIME).await;
+            if self.disturbances() == faults {
+                self.tell(&format!("  the survivors have {ends:?}"));
+                return ends;
+            }
+        }
+    }
+
+    /// Runs `cluster recover` against the first survivor. The model keeps the events below `ends`.
+    pub(super) async fn continue_from(&self, survivors: &[&Server], ends: &Ends) {
+        self.insist("cluster recover", async || self.run_recover(survivors[0], survivors).await).await;
+        for (pipeline, log) in &mut self.model.borrow_mut().logs {
+            log.rewind(ends.get(pipeline).copied().unwrap_or(0));
+        }
+    }
+
     /// Empties a server's disk, and keeps the server off until the caller releases it.
-    fn lose_for_good(&self, server: &Server) {
+    pub(super) fn lose_for_good(&self, server: &Server) {
         self.replace_data(server, &Image::empty_directory());
         server.forgotten.take();
         server.is_held.set(true);
@@ -372,12 +404,11 @@ impl Cluster {
     }
 
     /// Returns the highest end of each replicated pipeline on these servers.
-    async fn ends_on(&'static self, servers: &[&Server]) -> BTreeMap<String, u64> {
+    async fn ends_on(&'static self, servers: &[&Server]) -> Ends {
         let mut ends = BTreeMap::new();
-        let logs = self.model.borrow().logs.clone();
-        for (pipeline, _) in logs.into_iter().filter(|(_, log)| log.kind != Kind::Outputs) {
+        for pipeline in self.replicated() {
             let mut end = 0;
-            for server in servers {
+            for server in servers.iter().filter(|server| !self.is_elsewhere(server, &pipeline)) {
                 let read = async || {
                     let response = self.get(server, &format!("{API}/{pipeline}")).await;
                     let next = response.json()["next"].as_u64();

@@ -5,7 +5,9 @@ mod configuration;
 mod definitions;
 mod divergence;
 mod members;
+mod moves;
 mod services;
+mod sites;
 
 use std::time::Duration;
 
@@ -46,7 +48,9 @@ impl Cluster {
             | Action::Copy { to: server, .. } => is_too_much(server) || unsettled.members || unsettled.voters,
             Action::Leave { .. } | Action::Rename { .. } | Action::Move { .. } => unsettled.members,
             Action::Deploy { .. } => self.must_settle_before_deploying(),
-            Action::Recover { .. } => {
+            Action::Recover { .. } if unsettled.moves => true,
+            Action::LoseSite { caught_up: true, .. } => true,
+            Action::Recover { .. } | Action::LoseSite { .. } => {
                 unsettled.members || unsettled.definitions || self.members().iter().any(|it| it.is_impaired())
             }
             Action::DamageAll { .. }
@@ -91,6 +95,7 @@ impl Cluster {
                 if let Fault::Stop(span) = &fault {
                     self.watch_handover(&span.servers);
                 }
+                self.watch_remote_fault(&fault);
                 self.inject(fault);
             }
             Action::Fill => self.fill().await?,
@@ -152,13 +157,18 @@ impl Cluster {
             Action::RestoreServer { server } => self.restore_server(self.one(&server)?).await?,
 
             Action::Convert => self.convert().await?,
-            Action::Add { peer } => self.add(self.one(&peer)?)?,
+            Action::Add { peer, remote } => self.add(self.one(&peer)?, remote)?,
+            Action::Rebalance { server, without } => {
+                let without = without.map(|who| self.choose(&who)).unwrap_or_default();
+                self.rebalance(self.one(&server)?, &without).await?;
+            }
             Action::Leave { servers } => self.leave(&self.choose(&servers)).await?,
             Action::Remove { server } => self.remove(self.one(&server)?).await?,
             Action::Replace { server, dead } => self.replace(self.one(&server)?, dead).await?,
             Action::Rename { server } => self.rename(self.one(&server)?).await?,
             Action::Move { server } => self.move_to_new_address(self.one(&server)?).await?,
             Action::Recover { survivors, options } => self.recover(self.choose(&survivors), options).await?,
+            Action::LoseSite { caught_up, empty } => self.lose_site(caught_up, empty).await?,
             Action::RotateSecret => self.rotate_secret().await?,
         }
         Ok(())
@@ -190,6 +200,7 @@ impl Cluster {
                 let text = format!("`{line}` keeps failing, with {ran}");
                 return self.fail(Finding { check: Check::Unavailable, text }).await;
             }
+            self.vouch_for_site().await;
             sleep(RETRY_PAUSE).await;
         }
     }
@@ -209,18 +220,22 @@ impl Cluster {
         self.load.has_exact_archive.set(false);
     }
 
-    fn prepare_needless_resolve(&self) -> Result<(), Skipped> {
+    fn prepare_needless_resolve(&self, server: &Server) -> Result<(), Skipped> {
         self.check_replicated()?;
+        if !self.may_lead(server, self.main_pipeline()) {
+            return Err("the server has no vote");
+        }
+        self.has_promoted.set(true);
         // During a fault, the command may rightly drop events.
         self.end_faults();
         Ok(())
     }
 
     async fn resolve_without(&'static self, server: &Server, absent: &Server) -> Result<(), Skipped> {
-        if server == absent || self.members().len() < 3 {
+        if server == absent || self.voters().len() < 3 {
             return Err("the server and a majority must keep running");
         }
-        self.prepare_needless_resolve()?;
+        self.prepare_needless_resolve(server)?;
         self.is_whole.set(false);
         let faults = self.disturbances();
         absent.stop().await;
@@ -236,7 +251,7 @@ impl Cluster {
     }
 
     async fn resolve_needlessly(&self, server: &'static Server) -> Result<(), Skipped> {
-        self.prepare_needless_resolve()?;
+        self.prepare_needless_resolve(server)?;
         if self
             .routine_command(server, &format!("cluster resolve --yes {}", self.main_pipeline()))
             .await
@@ -251,7 +266,15 @@ impl Cluster {
         if !self.is_replicated.get() || !self.model.borrow().logs.contains_key(pipeline) {
             return Err("there is no such replicated pipeline");
         }
-        let is_promoted = self.routine_command(server, &format!("cluster promote {pipeline}")).await.is_ok();
+        self.has_promoted.set(true);
+        let line = format!("cluster promote {pipeline}");
+        if !self.may_lead(server, pipeline) {
+            let ran = self.command(server, &line).await;
+            let is_true = !ran.is_ok() || !self.is_whole.get();
+            self.note(check!(is_true, FalseExit, "{server} has no vote, but `{line}` has {ran}"));
+            return Ok(());
+        }
+        let is_promoted = self.routine_command(server, &line).await.is_ok();
         if is_promoted && pipeline == self.main_pipeline() {
             self.leader.set(Some(server));
         }
