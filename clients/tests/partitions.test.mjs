@@ -174,6 +174,12 @@ test("a call without a key is applied once although its replies are lost", async
   await checkMoney(context, "once", 2);
 });
 
+test("a call without a key leaves a silent server", async (context) => {
+  const silent = await startProxy(context, (head) => head.includes("/call "));
+  await connect(context, [silent.url, BANK]).call(transfer("patient"));
+  await checkMoney(context, "patient", 1);
+});
+
 test("a page uses partitions with a user's ticket", async (context) => {
   const site = createServer(({ url }, response) => {
     const isScript = url === "/index.js";

@@ -5,17 +5,21 @@ import copy
 import gc
 import multiprocessing
 import os
+import ssl
 import subprocess
 import sys
+import tempfile
 import unittest
 import zlib
 from collections.abc import Awaitable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from testkit import RestartableServer, free_port
 
+from conformance import Certificates
 from disruptor_pipeline import BlockingConnection, Connection, ServiceError, State
 from rig import (
     BANK,
@@ -382,6 +386,18 @@ class Partitions(ClientTest):
             await bank.query("total")
             server.kill()
             await self.fails(bank.call(transfer("bank", "ann")), "unreachable")
+
+    async def test_a_call_without_a_key_leaves_a_silent_server_and_uses_tls(self) -> None:
+        server = start(self, program="bank")
+        certificates = Certificates(Path(self.enterContext(tempfile.TemporaryDirectory())))
+        first, second = [await Network(self).reach(server, tls=certificates.context("trusted")) for _ in "ab"]
+        tls = ssl.create_default_context(cafile=certificates.authority)
+        async with self.connect(first.urls + second.urls, tls=tls) as bank:
+            await bank.call(transfer("bank", "ann"))
+            first.ignore()
+            await bank.call(transfer("bank", "ann"))
+            first.cut()
+        await self.check_money(server, {"ann": 2, "bank": -2})
 
     async def test_tickets_are_valid_for_all_partitions(self) -> None:
         server = start(self, program="bank")
