@@ -192,7 +192,8 @@ pub struct Refusal {
     pub actual: Option<i64>,
     /// The number of events of this request that were stored before the error. Don't send them again.
     pub stored: Option<u64>,
-    /// The valid names, if the request used a name that doesn't exist. Omitted if there are too many to list.
+    /// The valid names, if the request used a name that doesn't exist. Omitted if there are too many to list,
+    /// except for the code `partitioned`, which always has all partitions in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub known: Vec<String>,
     /// All errors of a definition, with their locations.

@@ -151,7 +151,7 @@ impl Cluster {
             return Ok((committed - 1, Some(turn)));
         }
         // The cluster may have a newer log than this local one, as after a restore.
-        if self.list.is_pending(name) || !self.list.has_tried() {
+        if self.list.is_pending(name) || !self.list.has_tried() || self.elsewhere.has(name) {
             let reason =
                 self.problem().unwrap_or_else(|| "this server has no replica of the service yet".to_owned());
             return Err(Error::Unavailable { action: "read linearizably", reason });

@@ -461,7 +461,7 @@ fn take_connection(request: &mut Request<Body>) -> Option<Connection> {
 /// Takes the upgrade out of a request, and returns it if the request opens a WebSocket.
 fn take_upgrade(request: &mut Request<Body>) -> Option<OnUpgrade> {
     let upgrade = request.extensions_mut().remove::<OnUpgrade>()?;
-    Some(upgrade).filter(|_| request.method() == Method::GET)
+    (request.method() == Method::GET).then_some(upgrade)
 }
 
 /// Waits for the head of the response from the leader `node`. Fails if `give_up` completes first.

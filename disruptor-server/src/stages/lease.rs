@@ -147,6 +147,10 @@ pub(crate) mod fake {
             Ok(())
         }
 
+        fn is_elsewhere(&self, _: &str) -> bool {
+            false
+        }
+
         fn publish(&self, _: &str, _: &[Delivery]) -> Result<Sequence, InletError> {
             unreachable!("a lease publishes nothing")
         }
