@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::Value;
+use serde_json::json;
 
 use super::Cluster;
 use super::finding::{Checked, check, ensure};
@@ -51,8 +51,7 @@ impl Cluster {
             for pipeline in self.replicated() {
                 let mut replica = replica_in(&cluster, &pipeline);
                 if replica["role"] == "leader" {
-                    let voters =
-                        serde_json::from_value(Value::take(&mut replica["voters"])).unwrap_or_default();
+                    let voters = serde_json::from_value(replica["voters"].take()).unwrap_or_default();
                     all.insert(pipeline, Placed { leader: server.to_string(), voters });
                 }
             }
@@ -65,11 +64,13 @@ impl Cluster {
         let Some(replicas) = self.replicas() else { return Ok(()) };
         self.continue_moves().await?;
         let (placement, wanted) = (self.placement().await, replicas.min(self.voters().len()));
+        let eligible: Vec<_> = self.voters().iter().map(|server| server.to_string()).collect();
         for pipeline in self.replicated() {
             let Some(Placed { voters, .. }) = placement.get(&pipeline) else {
                 return check!(false, Unavailable, "{pipeline} has no leader");
             };
-            ensure!(voters.len() == wanted, Voters, "{pipeline} needs {wanted} voters, and has {voters:?}");
+            let is_right = voters.len() == wanted && voters.iter().all(|voter| eligible.contains(voter));
+            ensure!(is_right, Voters, "{pipeline} needs {wanted} voters of {eligible:?}, and has {voters:?}");
             let outputs = format!("{pipeline}-outputs");
             let names =
                 [&pipeline, &outputs].into_iter().filter(|it| self.model.borrow().logs.contains_key(*it));
@@ -84,6 +85,17 @@ impl Cluster {
                         "{server} keeps {name}, which is on {voters:?}"
                     );
                 }
+            }
+        }
+        for server in self.members() {
+            let cluster = self.get(server, "/api/v1/cluster").await.json();
+            for (pipeline, Placed { voters, .. }) in &placement {
+                let replica = replica_in(&cluster, pipeline);
+                ensure!(
+                    replica["voters"] == json!(voters),
+                    Voters,
+                    "instead of {voters:?}, {server} shows {replica}"
+                );
             }
         }
         Ok(())

@@ -206,10 +206,10 @@ impl Cluster {
         ensure!(has_leader, Unavailable, "{server} has no working replica of {pipeline}: {replica}");
         let voters = replica["voters"].as_array().map_or(&[][..], Vec::as_slice);
         let members = self.voters();
-        let voting = members.iter().filter(|member| voters.contains(&member.to_string().into())).count();
-        // `check_placement` counts the voters of a pipeline that has `replicas`.
+        let all_vote = members.iter().all(|member| voters.contains(&member.to_string().into()));
+        // With `replicas`, the voters may need a rebalance first, so `check_placement` checks them.
         check!(
-            voting == voters.len() && (voting == members.len() || self.replicas().is_some()),
+            all_vote && voters.len() == members.len() || self.replicas().is_some(),
             Voters,
             "of {} members, {server} shows {replica}",
             members.len()
