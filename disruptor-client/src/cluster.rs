@@ -65,7 +65,8 @@ impl Client {
     fn ask_for_moves(&self, route: &'static str, without: &[String]) -> Result<Vec<Move>> {
         let without = (!without.is_empty()).then(|| without.join(","));
         let mut call = Call::new(route, &[]).query(&[("without", without)]).idempotent();
-        call.extra_time = RECOVERY_TIME;
+        // The server works for 2 s, and a handover can add 10 s.
+        call.extra_time = Duration::from_secs(15);
         self.http.json(&call)
     }
 

@@ -114,6 +114,10 @@ pub mod settings {
     ///
     /// Default: not a service. Example: `reply: result: Outcome;`
     pub const reply: Word = Word;
+    /// A function of `&input` that returns the key by which a service's calls are divided among partitions.
+    ///
+    /// Default: no partitions. Example: `partition: Command::account;`
+    pub const partition: Word = Word;
 }
 
 /// The options of a stage.

@@ -43,7 +43,6 @@ use disruptor_engine::Sequence;
 pub(crate) use compare::{Comparison, Verdict};
 pub(crate) use service::export_groups;
 
-use crate::observe::closed_status;
 use crate::pipelines::Pipelines;
 use crate::settings::ClusterSettings;
 use elsewhere::{Elsewhere, Report};
@@ -118,21 +117,22 @@ impl Cluster {
         self.replicas.statuses().into_iter().map(report).collect()
     }
 
-    /// Returns the status of the pipelines that only other servers have, as their leaders report it.
-    pub(crate) fn statuses_elsewhere(&self) -> Vec<PipelineStatus> {
+    /// Returns the status of the pipelines that only other servers have, if their leaders report it.
+    pub(crate) fn statuses_elsewhere(&self) -> BTreeMap<String, Option<PipelineStatus>> {
         let mut by_holder = BTreeMap::<_, Vec<_>>::new();
         for name in self.elsewhere.names() {
             let names = by_holder.entry(self.elsewhere.holder(&name)).or_default();
             names.extend(self.has_service(&name).then(|| crate::services::outputs_name(&name)));
             names.push(name);
         }
-        let mut all = Vec::new();
+        let mut all = BTreeMap::new();
         for (holder, names) in by_holder {
-            let request = requests::Request::Statuses(names.clone());
+            all.extend(names.iter().map(|name| (name.clone(), None)));
+            let request = requests::Request::Statuses(names);
             let json =
                 holder.and_then(|holder| request.ask::<String>(&self.raft, &holder, 4 * INTERVAL).ok());
-            let reported = json.and_then(|json| serde_json::from_str::<Vec<_>>(&json).ok());
-            all.extend(reported.unwrap_or_else(|| names.into_iter().map(closed_status).collect()));
+            let reported = json.and_then(|json| serde_json::from_str::<Vec<PipelineStatus>>(&json).ok());
+            all.extend(reported.into_iter().flatten().map(|status| (status.name.clone(), Some(status))));
         }
         all
     }

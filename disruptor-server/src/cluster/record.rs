@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use disruptor_api::{Definition, Problem};
 use disruptor_cluster::Listing;
-use disruptor_cluster::replication::{REPLICATE, copy_id};
+use disruptor_cluster::replication::{REPLICATE, copy_id, try_moved_aside};
 use disruptor_engine::files;
 use disruptor_engine::replica::ConsumerFiles;
 use serde::{Deserialize, Serialize};
@@ -109,4 +109,11 @@ pub(super) fn is_local(directory: &Path) -> bool {
     let has_lost_definition = || check_definition_not_lost(directory).is_err() && !has_replica_files;
     !is_replica(directory) && (Pipeline::exists(directory) || has_lost_definition())
         || witness::find_loss(directory).is_some()
+}
+
+/// Whether a pipeline's directory has files of which the other replicas have no copy.
+pub(super) fn has_own_files(directory: &Path) -> bool {
+    let has_entries = |path: &Path| path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
+    has_entries(&directory.join("files"))
+        || !try_moved_aside(&directory.join(STREAM)).is_ok_and(|all| all.is_empty())
 }

@@ -11,9 +11,7 @@ use disruptor_engine::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::placement::LEAD_TIMEOUT;
 use super::{Cluster, Raft, one_line};
-use crate::observe::closed_status;
 use crate::pipeline::Delivery;
 use crate::pipelines::Refusal;
 
@@ -54,10 +52,10 @@ pub(super) enum Request<'a> {
     Clock,
     /// A report of each of the receiver's replicas.
     Replicas,
-    /// The status of these pipelines, as JSON.
+    /// The status of those of these pipelines that are open, as JSON.
     Statuses(Vec<String>),
-    /// The receiver should take over this pipeline.
-    Lead(&'a str),
+    /// The receiver should take over this pipeline, within this time.
+    Lead(&'a str, Duration),
     /// What a recovery without these servers would do to the receiver's pipelines.
     PlanRecovery(Vec<String>),
     Recover(Vec<String>),
@@ -135,12 +133,10 @@ impl Cluster {
             Request::Movable => encode(&self.leaders.offer()),
             Request::Replicas => encode(&self.own_reports()),
             Request::Statuses(names) => {
-                let status = |name: String| {
-                    self.pipelines.get(&name).map_or_else(|| closed_status(name), |it| it.pipeline.report())
-                };
-                encode(&serde_json::to_string(&Vec::from_iter(names.into_iter().map(status))).ok()?)
+                let open = names.iter().filter_map(|name| Some(self.pipelines.get(name)?.pipeline.report()));
+                encode(&serde_json::to_string(&Vec::from_iter(open)).ok()?)
             }
-            Request::Lead(name) => encode(&self.leaders.take(name, LEAD_TIMEOUT)),
+            Request::Lead(name, limit) => encode(&self.leaders.take(name, limit)),
             Request::PlanRecovery(lost) => {
                 encode(&self.raft.plan_recovery(Some(&lost)).map_err(|it| it.to_string()))
             }

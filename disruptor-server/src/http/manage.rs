@@ -224,8 +224,10 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
     let mut list: Vec<_> = by_name.into_values().map(|status| outages.mark_if_unavailable(status)).collect();
     if let Some(cluster) = app.cluster.clone().filter(|it| !it.elsewhere.names().is_empty()) {
         let mut elsewhere = blocking(move || cluster.statuses_elsewhere()).await.unwrap_or_default();
-        elsewhere.retain(|it| access.allows(&app, &it.name) && list.iter().all(|own| own.name != it.name));
-        list.extend(elsewhere);
+        elsewhere.retain(|name, _| access.allows(&app, name) && list.iter().all(|own| own.name != *name));
+        list.extend(
+            elsewhere.into_iter().map(|(name, status)| status.unwrap_or_else(|| closed_status(name))),
+        );
         list.sort_by(|one, other| one.name.cmp(&other.name));
     }
     json(&list)

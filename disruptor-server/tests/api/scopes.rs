@@ -73,6 +73,7 @@ fn is_server_wide(route: &str) -> bool {
         "/cluster/leave",
         "/cluster/members/",
         "/cluster/recover",
+        "/cluster/rebalance",
     ]
     .iter()
     .any(|it| route.contains(it))

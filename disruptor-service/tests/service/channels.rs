@@ -164,7 +164,9 @@ fn each_message_arrives_once_and_in_order_through_crashes_of_both_ends() {
     }
     let (left, right) = start(scratch.path());
     assert_eq!(delivered(&left, &right), Vec::from_iter(0..600));
-    assert_eq!((channel(&left).sent, channel(&left).state), (600, ChannelState::Running));
+    // The channel has waited for `connect`. With nothing left to deliver, that can outlast `delivered`.
+    until("the channel runs", || channel(&left).state == ChannelState::Running);
+    assert_eq!(channel(&left).sent, 600);
     drop((left, right));
     let verified = self::left().replay(scratch.path().join("left")).verify().expect("replayed");
     assert_eq!(verified.difference, None);

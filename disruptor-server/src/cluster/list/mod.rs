@@ -23,7 +23,6 @@ use super::record::{DELETED, definition_of};
 use super::{Elsewhere, INTERVAL, POLL_INTERVAL, Raft, Replicas, one_line};
 use crate::pipelines::{Pipelines, Refusal, Result, is_unfinished_restore};
 use crate::util::{ignore_not_found, lock, log};
-pub(super) use release::has_own_files;
 use step::Step;
 
 /// How long a starting server may take to reach the list.

@@ -1,22 +1,13 @@
 //! Gives up a replica, or its vote, that the list has taken from this server.
 
-use std::path::Path;
-
-use disruptor_cluster::{Listing, replication};
+use disruptor_cluster::Listing;
 
 use super::ListClient;
-use crate::pipeline::STREAM;
+use crate::cluster::record::has_own_files;
 use crate::pipelines::Result;
 
 /// A pipeline keeps this many voters before a remote standby gives up its vote.
 const MIN_VOTERS: usize = 3;
-
-/// Whether a pipeline's directory has files of which the other replicas have no copy.
-pub(in crate::cluster) fn has_own_files(directory: &Path) -> bool {
-    let has_entries = |path: &Path| path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
-    has_entries(&directory.join("files"))
-        || !replication::try_moved_aside(&directory.join(STREAM)).is_ok_and(|all| all.is_empty())
-}
 
 impl ListClient {
     /// Whether this server should have a replica.

@@ -26,7 +26,7 @@ use plan::{Placed, Servers};
 const STEP_TIME: Duration = Duration::from_secs(2);
 
 /// How long a server has to take a leadership.
-pub(super) const LEAD_TIMEOUT: Duration = Duration::from_secs(5);
+const LEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn replicas_of(listing: &Listing) -> Option<usize> {
     #[derive(Deserialize)]
@@ -176,7 +176,7 @@ impl Cluster {
             let led = if to == self.node() {
                 self.leaders.take(name, LEAD_TIMEOUT)
             } else {
-                Request::Lead(name).ask(&self.raft, to, 2 * LEAD_TIMEOUT).flatten()
+                Request::Lead(name, LEAD_TIMEOUT).ask(&self.raft, to, 2 * LEAD_TIMEOUT).flatten()
             };
             let refuse =
                 |reason| Refusal::Later(Problem::new(format!("`{to}` can't take over `{name}`: {reason}")));

@@ -6,7 +6,7 @@ use disruptor_api::Definition;
 use disruptor_cluster::replication::move_aside;
 
 use super::Result;
-use crate::cluster::list::has_own_files;
+use crate::cluster::record::has_own_files;
 use crate::cluster::{Cluster, one_line};
 use crate::services::{OutputsState, ServiceHost, outputs_name};
 use crate::util::log;

@@ -114,8 +114,9 @@ fn a_users_ticket_calls_and_queries_one_service_and_nothing_else() {
     call(server.address(), &format!("POST {TILL}/query/connect?ticket={plain}"), &[], b"").expect(401);
     let api: Value = serde_json::from_str(&disruptor_server::openapi()).expect("JSON");
     for (path, methods) in api["paths"].as_object().expect("paths") {
-        let is_allowed =
-            ["/call", "/query", "/query/{name}", "/connect", "/health"].iter().any(|it| path.ends_with(it));
+        let is_allowed = ["/call", "/query", "/query/{name}", "/connect", "/partitions", "/health"]
+            .iter()
+            .any(|it| path.ends_with(it));
         let names = ["other", "till-outputs", "till"].into_iter().take(if is_allowed { 2 } else { 3 });
         for (name, method) in
             names.flat_map(|name| methods.as_object().expect("methods").keys().map(move |it| (name, it)))
