@@ -297,6 +297,9 @@ fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
         until("they have copied all", || (3..5).all(|node| cluster.run(node, &stale).contains("-10")));
         assert!(cluster.voters(0).values().all(|it| *it == ["n0", "n1", "n2"]));
         cluster.run(3, &["check"]);
+        let refusal =
+            run(&cluster.running[&3], &["cluster", "promote", "bank-0"]).expect_err("it has no vote");
+        assert!(refusal.contains("remote standby"), "{refusal}");
 
         (0..3).for_each(|node| cluster.stop(node));
         assert!(cluster.run(3, &stale).contains("-10"));

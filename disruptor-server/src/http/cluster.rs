@@ -162,6 +162,10 @@ pub(super) async fn promote(
     Path(pipeline): Path<String>,
     access: Access,
 ) -> Result<Response> {
+    if cluster(&app)?.raft.is_remote_standby() {
+        let help = "if the other site is lost, run `disruptor cluster recover`";
+        return Err(ApiError::conflict("this server is a remote standby, so it leads nothing").help(help));
+    }
     run_command(&app, &access, pipeline, |cluster, name| cluster.leaders.promote(name, HANDOVER_TIMEOUT))
         .await
 }
