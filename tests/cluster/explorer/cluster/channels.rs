@@ -1,4 +1,4 @@
-//! Checks the channels between a service and its partner, or between its partitions: `docs/library/channels.md`.
+//! Checks the channels between services, or between partitions: `docs/library/channels.md`.
 
 use serde_json::Value;
 

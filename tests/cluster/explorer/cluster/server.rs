@@ -356,7 +356,8 @@ impl Cluster {
             config["pipelines"] = entries.into();
         }
         for service in self.service.iter().flat_map(Service::and_partner) {
-            let mut entry = json!({"name": service.name, "retention": self.setup.log_retention, "replicas": self.replicas()});
+            let (retention, replicas) = (&self.setup.log_retention, self.replicas());
+            let mut entry = json!({"name": service.name, "retention": retention, "replicas": replicas});
             let fields = entry.as_object_mut().expect("it is an object");
             fields.retain(|_, value| !value.is_null());
             if fields.len() > 1 {
