@@ -221,7 +221,9 @@ fn call(
 }
 
 fn connect(access: &Access) -> Service {
-    let client = disruptor_client::Client::builder(&access.nodes[0]).other_servers(&access.nodes[1..]);
+    // Beyond loopback, an address without a scheme means HTTPS.
+    let urls = Vec::from_iter(access.nodes.iter().map(|node| format!("http://{node}")));
+    let client = disruptor_client::Client::builder(&urls[0]).other_servers(&urls[1..]);
     client.token(&access.token).build().expect("the addresses are valid").service(NAME)
 }
 
