@@ -695,7 +695,7 @@ class Attempt {
   }
 
   /**
-   * Gets the token, and goes on unless the attempt is over.
+   * Gets the token, and continues unless the attempt has ended.
    * @param {Options<any>["token"]} token @param {() => unknown} go
    */
   async begin(token, go) {
