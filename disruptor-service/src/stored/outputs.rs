@@ -14,11 +14,12 @@ use std::thread;
 use std::time::Duration;
 
 use disruptor_engine::fields::{Fields, put_bytes};
-use disruptor_engine::{Event, HOLD_PREFIX, Message, Position, Publisher, Receipt, Start, Stream};
+use disruptor_engine::{Event, HOLD_PREFIX, Message, Position, Publisher, Receipt, Stream};
 use disruptor_journal::Sequence;
 
 use super::cause::Cause;
 use super::hashes;
+use super::source::find_retained;
 use crate::base::failure::Failure;
 use crate::base::session::Session;
 use crate::base::sync::lock;
@@ -240,15 +241,15 @@ fn last_output_since(stream: &Stream, first: Sequence) -> Result<Option<(Sequenc
 
 /// Returns the last output among the stream's events with these sequences.
 fn last_output_in(stream: &Stream, sequences: Range<Sequence>) -> Result<Option<(Sequence, Cause)>, Failure> {
-    let mut events = stream.consumer(Start::At(sequences.start));
     let mut last = None;
-    while let Some(event) = events.try_next().map_err(unavailable)?
-        && event.sequence < sequences.end
-    {
-        if let Some(cause) = parse_causation(&event) {
+    find_retained(stream, sequences.start, |event| {
+        let is_past_end = event.sequence >= sequences.end;
+        if !is_past_end && let Some(cause) = parse_causation(event) {
             last = Some((event.sequence, cause));
         }
-    }
+        is_past_end
+    })
+    .map_err(unavailable)?;
     Ok(last)
 }
 
@@ -278,17 +279,16 @@ pub(crate) struct StoredOutput {
 /// Reads the causes and the hashes of the newest stored outputs, which a recovery compares with the outputs
 /// that it replays. `from` is a sequence of the log: the outputs of earlier entries are left out.
 pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure> {
-    let oldest_stored = stream.first_sequence().map_err(unavailable)?;
-    let oldest_wanted = stream.committed() - COMPARED_OUTPUTS;
-    let mut events = stream.consumer(Start::At(oldest_stored.max(oldest_wanted)));
     let mut tail = Tail::new();
-    while let Some(event) = events.try_next().map_err(unavailable)? {
-        if let Some(cause) = parse_causation(&event)
+    find_retained(stream, stream.committed() - COMPARED_OUTPUTS, |event| {
+        if let Some(cause) = parse_causation(event)
             && cause.sequence >= from
         {
             tail.push_back(StoredOutput { cause, payload_hash: hashes::of(event.payload()) });
         }
-    }
+        false
+    })
+    .map_err(unavailable)?;
     Ok(tail)
 }
 

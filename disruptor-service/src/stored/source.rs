@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use disruptor_engine::{Error, Start, Stream};
+use disruptor_engine::{ConsumeError, Error, Event, Start, Stream};
 use disruptor_journal::Sequence;
 
 use super::effect_names::{self, EFFECT_PREFIX};
@@ -71,13 +71,30 @@ impl Source for Stream {
         from: Sequence,
         mut meets: impl FnMut(Sequence, Entry<'_>) -> bool,
     ) -> Result<Option<Sequence>, Failure> {
-        // Retention may have removed the entry `from`, so start no earlier than the oldest one.
-        let mut entries = self.consumer(Start::At(from.max(self.sequences()?.start)));
-        while let Some(event) = entries.try_next().map_err(Failure::storage)? {
-            if Entry::decode(&event).is_some_and(|entry| meets(event.sequence, entry)) {
-                return Ok(Some(event.sequence));
+        find_retained(self, from, |event| Entry::decode(event).is_some_and(|it| meets(event.sequence, it)))
+            .map_err(Failure::storage)
+    }
+}
+
+/// Returns the sequence of the first retained event, at or after `from`, for which `meets` is true.
+pub(super) fn find_retained(
+    stream: &Stream,
+    from: Sequence,
+    mut meets: impl FnMut(&Event<'_>) -> bool,
+) -> Result<Option<Sequence>, ConsumeError> {
+    let mut start = from.max(stream.first_sequence()?);
+    let mut events = stream.consumer(Start::At(start));
+    loop {
+        match events.try_next() {
+            Ok(Some(event)) if meets(&event) => return Ok(Some(event.sequence)),
+            Ok(Some(_)) => {}
+            Ok(None) => return Ok(None),
+            // Retention has its own thread, and runs as soon as a stream opens: during a recovery.
+            Err(ConsumeError::Gone { wanted, first }) if wanted == start && first > start => {
+                start = first;
+                events.seek(Start::At(start))?;
             }
+            Err(error) => return Err(error),
         }
-        Ok(None)
     }
 }

@@ -100,6 +100,8 @@ impl<D: Declaration> Run<D> {
     /// Appends a request for a snapshot to the log. `calls_and_ticks` is the current count, from which the
     /// distance to the next snapshot is measured.
     fn log_snapshot_request(&mut self, calls_and_ticks: i64) {
+        // Clear the wish first. The entry may be committed at once, and then doesn't serve a later wish.
+        let was_wanted = std::mem::take(&mut lock(&self.shared.commands).wants_snapshot);
         match self.shared.gate.append(Entry::Snapshot) {
             Ok(receipt) => self.snapshot_request_in_flight = Some(receipt),
             // The disks may be full, and stay so until a snapshot lets retention remove entries.
@@ -107,9 +109,11 @@ impl<D: Declaration> Run<D> {
                 self.handle.ask_feeder(|requests| requests.unlogged_snapshot = true);
             }
             // The next call of `request_snapshot` tries again.
-            Err(_) => return,
+            Err(_) => {
+                lock(&self.shared.commands).wants_snapshot |= was_wanted;
+                return;
+            }
         }
-        lock(&self.shared.commands).wants_snapshot = false;
         self.last_snapshot_request = Mark::now(calls_and_ticks);
         self.has_requested_snapshot = true;
     }
