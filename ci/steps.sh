@@ -61,6 +61,8 @@ run() {
 
 # Prints the steps' times and outcomes, and the number of tests. It fails if a step has failed.
 report() {
+  # Whoever sees only the end of the output needs the failed tests' messages there.
+  sed -n '/^---- .* stdout ----$/,/^\(stack backtrace\|failures\):$/p' "$log" | tail -n 40
   printf '\n%s%6d s  in all\n\n' "$table" $SECONDS
   [ ${#failed[@]} = 0 ] || echo "To repeat what failed: ${SEED:+SEED=$SEED }$0 ${failed[*]}"
   # A step can fail without a failed test.

@@ -40,8 +40,10 @@ pub(crate) fn run(servers: &mut Servers, times: usize, clients: u16) -> io::Resu
     let mut gaps: Vec<_> = losses.into_iter().map(gap).collect();
     gaps.sort();
     println!(
-        "from the loss to the next reply: median {:.3?}, slowest {:.3?}",
+        "from the loss to the next reply: fastest {:.3?}, median {:.3?}, mean {:.3?}, slowest {:.3?}",
+        gaps[0],
         gaps[times / 2],
+        gaps.iter().fold(Duration::ZERO, |sum, gap| sum.saturating_add(*gap)).div_f64(times as f64),
         gaps[times - 1]
     );
     problems.iter().take(20).for_each(|problem| println!("{problem}"));
