@@ -1,10 +1,7 @@
 //! Who waits for which replies. A reply finds its caller by its position in the log.
 //!
-//! Single calls with consecutive sequences share a *block*: one `Promise` that holds all their answers. The
-//! block is *open* while further calls may join it.
-//!
-//! After a disk failure, the log reopens its journal, and reuses the sequences of the calls that were *lost*.
-//! A call's `Receipt` tells whether its journal has failed, and from which sequence on.
+//! After a disk failure, the log reopens its journal, and reuses the sequences of the calls that were lost. A
+//! call's `Receipt` tells whether its journal has failed, and from which sequence on.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -82,7 +79,6 @@ impl<R> Caller<R> {
         }
     }
 
-    /// Stops expecting replies to the calls that a disk failure has lost.
     fn stop_awaiting_lost_calls(&mut self) {
         if let Some(first_lost) = self.receipt.lost_from()
             && first_lost < self.awaited.end
@@ -97,14 +93,12 @@ impl<R> Caller<R> {
     fn refuse_single(&mut self, refused: Sequence, refusal: &CallError, interrupted: &CallError) {
         let Target::Singles(promise) = &mut self.target else { return };
         if self.awaited.contains(&refused) {
-            // Calls get their outcomes in order, so first fail the earlier calls with `interrupted`.
             let calls_before_refused = (refused - self.awaited.start) as usize;
             promise.fail(calls_before_refused, interrupted.clone());
             promise.fail(1, refusal.clone());
         }
     }
 
-    /// Fails the calls that have no reply.
     fn fail(self, error: &CallError) {
         match self.target {
             Target::Singles(mut promise) => promise.fail_remaining(error.clone()),
@@ -131,7 +125,6 @@ pub(crate) struct Connect<R> {
     pub(crate) promise: Promise<Resumed<R>>,
 }
 
-/// The callers that are waiting.
 pub(crate) struct Callers<R> {
     /// The callers of calls that aren't retries, by ascending sequence.
     new_calls: VecDeque<Caller<R>>,
@@ -158,12 +151,9 @@ impl<R> Callers<R> {
         self.new_calls.push_back(Caller { awaited: first..end, has_lost_calls: false, receipt, target });
     }
 
-    /// Registers the caller of the single call that `receipt` belongs to, and returns its handle for the
-    /// reply.
     #[inline]
     pub(crate) fn push_single(&mut self, receipt: &Receipt, deadline: Deadline) -> Pending<R> {
         let sequence = receipt.sequence();
-        // Consecutive single calls share one `Promise`, a *block*, so that most of them allocate nothing.
         if !self.can_join_open_block(sequence, receipt) {
             self.push(sequence, receipt, Target::Singles(Promise::new()));
             self.has_open_block = true;
@@ -175,7 +165,7 @@ impl<R> Callers<R> {
         promise.add(deadline)
     }
 
-    /// Whether a single call can share the `Promise` of the single calls just before it (the *open block*).
+    /// Whether a single call can share the `Promise` of the single calls just before it.
     #[inline]
     fn can_join_open_block(&self, sequence: Sequence, receipt: &Receipt) -> bool {
         if !self.has_open_block {
@@ -189,8 +179,7 @@ impl<R> Callers<R> {
         is_consecutive && has_room && !last.receipt.is_of_other_journal(receipt)
     }
 
-    /// Lets no further call share the `Promise` of the latest single calls (the *open block*), and starts the
-    /// timeouts of those calls.
+    /// Lets no further call join the last block, and starts the timeouts of its calls.
     pub(crate) fn close_block_and_start_timeouts(&mut self) {
         if !self.has_open_block {
             return;
@@ -203,7 +192,6 @@ impl<R> Callers<R> {
 
     /// Moves all callers of `later`, whose calls follow those of this list, to the end of this list.
     pub(crate) fn append(&mut self, later: &mut Self) {
-        // After the move, no further call can share the `Promise` of the last single calls in `later`.
         later.close_block_and_start_timeouts();
         self.new_calls.append(&mut later.new_calls);
         self.retries.append(&mut later.retries);
@@ -255,7 +243,6 @@ impl<R> Callers<R> {
         while let Some(caller) = self.new_calls.front_mut() {
             let replies_end = replies_start + replies.len() as Sequence;
             if caller.awaited.start >= replies_end {
-                // The remaining replies are for calls without a caller.
                 break;
             }
             if caller.awaited.start < replies_start {
@@ -272,10 +259,8 @@ impl<R> Callers<R> {
                 earlier.wake();
             }
             if caller.awaits_replies() {
-                // The replies have run out.
                 break;
             }
-            // This caller is done. The remaining replies begin right after the ones that it took.
             replies_start = caller.awaited.start;
             self.remove_oldest_and_fail_unanswered();
         }
@@ -286,7 +271,6 @@ impl<R> Callers<R> {
         }
     }
 
-    /// Removes the oldest caller of new calls. Any of its calls that have no reply fail as lost.
     fn remove_oldest_and_fail_unanswered(&mut self) {
         let caller = self.new_calls.pop_front().expect("the queue isn't empty");
         if caller.has_lost_calls || caller.awaits_replies() {
@@ -305,7 +289,6 @@ impl<R> Callers<R> {
             if let Some(refused) = refused {
                 caller.refuse_single(refused, &refusal, &interrupted);
             }
-            // If the caller is a connection, this closes it.
             caller.fail(&interrupted);
         }
         for Waiting { for_sequence: retried_call, request, .. } in self.retries {

@@ -57,7 +57,7 @@ impl Deadline {
     }
 }
 
-/// The outcomes of consecutive calls. A call's *index* is its place in the block. The outcomes arrive in that
+/// The outcomes of consecutive calls. A call's index is its place in the block. The outcomes arrive in that
 /// order: first the values, and then errors for the calls that get no value.
 struct Block<T> {
     /// The sequence of the first value.
@@ -86,7 +86,6 @@ impl<T> Block<T> {
         index < self.values.len() || self.errors.last().is_some_and(|run| index < run.end)
     }
 
-    /// Takes the outcome of the call with this index, if it has arrived.
     #[inline]
     fn take(&mut self, index: usize) -> Option<Outcome<T>> {
         if let Some(slot) = self.values.get_mut(index) {

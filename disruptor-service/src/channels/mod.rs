@@ -1,10 +1,9 @@
 //! Channels: numbered queues from one service to another. The guide is `docs/library/channels.md`.
 //!
-//! Both ends of a channel are functions of their logs. The sender's *outbox* has the messages that its stages
-//! have sent, and the receiver's *inbox* has the position of the last message that it has logged. So every
-//! replica and every recovery arrives at the same ends, and the *courier* between the two leaders needs no
-//! state: it asks for the receiver's position, and sends what follows. A batch may be lost, late or repeated,
-//! because the receiver takes only the message that continues its position.
+//! Both ends of a channel are functions of their logs. So every replica and every recovery arrives at the
+//! same ends, and the courier between the two leaders needs no state: it asks for the receiver's position,
+//! and sends what follows. A batch may be lost, late or repeated, because the receiver takes only the message
+//! that continues its position.
 //!
 //! Three rules make a message arrive exactly once:
 //!

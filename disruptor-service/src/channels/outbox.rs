@@ -1,8 +1,4 @@
 //! The sender's end of a channel. It does no I/O.
-//!
-//! A `Position` is a place between two messages. It has the number of earlier messages, the time of the last
-//! one, and a hash of them all. A channel *halts* if the receiver's position isn't a place in the outbox,
-//! as after one of the two services was restored from a backup.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -43,7 +39,8 @@ pub(crate) struct Outbox {
     bytes: usize,
 }
 
-/// Why a receiver's position isn't a place in the outbox.
+/// Why a receiver's position isn't a place in the outbox, as after one of the two services was restored from
+/// a backup. The channel then halts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Mismatch {
     #[error("the receiver has lost {0} messages that it had confirmed")]

@@ -1,9 +1,5 @@
-//! The requests of a *courier*, which carries a channel's messages from the sending service to the receiver.
-//! Every answer is the receiver's position afterwards, or the reason why the request has failed.
-//! `docs/reference/formats.md` specifies both.
-//!
-//! A *position* is a place between two messages of the channel: the number of earlier messages, with the last
-//! one's time and a hash of them all. A *batch* is a run of consecutive messages.
+//! The requests of a courier to the receiver. Every answer is the receiver's position afterwards, or the
+//! reason why the request has failed. `docs/reference/formats.md` specifies both.
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +28,7 @@ pub(crate) enum Action<'a> {
     Resume { from: Position, to: Position },
 }
 
+/// Consecutive messages of one channel.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Batch<'a> {
     /// The position before the first message.

@@ -1,7 +1,4 @@
 //! Finds each target among a program's services.
-//!
-//! A *target* is a service to which a declaration sends messages. A *courier* carries a sender's messages to
-//! the target's leader, as encoded requests.
 
 use std::sync::{Arc, Weak};
 
@@ -86,14 +83,11 @@ impl Route {
         let index = find_target(&names, target).map_err(|reason| format!("an earlier build {reason}"))?;
         let endpoint = self.members[index].endpoint.upgrade().ok_or("the receiver was dropped")?;
         match &self.relay {
-            // `endpoint` is the target's replica in this process. If it isn't the leader, `relay` takes the
-            // request to the leader in another process.
             Some(relay) if !endpoint.leads() => relay(names[index], request),
             _ => Ok(endpoint.receive(request)),
         }
     }
 
-    /// Returns the names of the services to which these targets refer.
     pub(crate) fn names_of(&self, targets: &[String]) -> Vec<String> {
         let names: Vec<_> = self.members.iter().map(|member| member.name.as_str()).collect();
         let found = targets.iter().filter_map(|target| find_target(&names, target).ok());

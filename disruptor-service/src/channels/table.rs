@@ -1,9 +1,6 @@
 //! The ends of all channels of a service, in a run and in a snapshot.
 //!
-//! The sending end is an *outbox*, which holds the messages for one *target*, the receiving service. The
-//! receiving end is an *inbox*, which is only the position after the last accepted message. A *courier* on
-//! the sender's leader carries the messages across. A *delivery* is an entry in the sender's log that says
-//! how many messages the target has confirmed. Only that entry removes them from the outbox.
+//! A message leaves its outbox only when the sender's own log records its delivery.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, OnceLock};
@@ -24,7 +21,8 @@ use crate::stored::position::Position;
 /// A channel that holds this much is full, however few its messages are.
 pub(crate) const MAX_BACKLOG_BYTES: usize = 64 << 20;
 
-/// By the sender's [caller](crate::Caller::as_str).
+/// The receiving ends, each only the position after the last accepted message. They are keyed by the sender's
+/// [caller](crate::Caller::as_str).
 pub(crate) type Inboxes = BTreeMap<String, Position>;
 
 /// By the name that the declaration gives the target, followed by `-INDEX` for a partition.
@@ -147,8 +145,8 @@ impl ChannelPorts {
     /// Accepts the message `input` if it is the next one from `sender`, and returns whether it was.
     /// `after_message` is the channel's position directly after that message.
     pub(crate) fn accept(&self, sender: &str, after_message: Position, input: &[u8]) -> bool {
-        // `inbox` is the position after the last accepted message. A position counts and hashes all earlier
-        // messages, so only the next message leads from `inbox` to `after_message`.
+        // A position counts and hashes all earlier messages, so only the next message leads from `inbox` to
+        // `after_message`.
         let message_time = after_message.time;
         let is_next_message = |inbox: Position| inbox.after(message_time, input) == after_message;
         self.move_inbox_if(sender, after_message, is_next_message)
@@ -271,7 +269,6 @@ impl ChannelPorts {
         (outboxes.values().map(Outbox::bytes).sum(), outboxes.len())
     }
 
-    /// Sets the size at which an outbox is full.
     pub(crate) fn set_limit(&self, max_bytes: usize) {
         self.max_bytes.set(max_bytes as i64);
     }

@@ -1,8 +1,7 @@
 //! Creates, resets and type-checks the user's events.
 //!
-//! Only the code that `disruptor!` generates calls these functions. A *generated event* is a struct that the
-//! macro defines itself. Each of its fields is an `Option`, which begins with the default value of the
-//! field's type, or as `None` if that type has no default.
+//! If the macro generates the event's struct, each field is an `Option`. It begins with the default value of
+//! the field's type, or as `None` if that type has no default.
 
 use disruptor_pipeline::__private::{Kind, ReadTogether, kind};
 use disruptor_pipeline::HandlerResult;

@@ -1,7 +1,4 @@
 //! Turns steps into the stages of a ring, or runs the steps on one thread.
-//!
-//! A *step* is a stage's handler, with the closure that calls the handler for a slot. The code that
-//! `disruptor!` generates for a service creates the steps, and calls these functions.
 
 use std::borrow::Borrow;
 use std::marker::PhantomData;
@@ -81,7 +78,6 @@ pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, first_stages
     let declared_cores: Vec<_> = list.into_iter().collect();
     let mut launched_cores = Vec::new();
     for &first_stage in first_stages {
-        // A declared thread has one core, or one for each worker if it is a shard.
         let count = workers_of::<D>(first_stage);
         let start = cores_before::<D>(first_stage, first_stages);
         launched_cores.extend(declared_cores.iter().skip(start).take(count).copied());
@@ -97,8 +93,8 @@ fn cores_before<D: Declaration>(stage: usize, first_stages: &[usize]) -> usize {
     earlier_threads.map(workers_of::<D>).sum()
 }
 
-/// Turns a step (a handler, and the closure that calls it) into a stage of the ring. A slot counts as handled
-/// as soon as the closure returns. So if the stage fails, later stages still get every earlier slot.
+/// Turns a step into a stage of the ring. A slot counts as handled as soon as the closure returns. So if the
+/// stage fails, later stages still get every earlier slot.
 ///
 /// # Safety
 /// The step must only read the header, and access the parts of the event that its stage declares.
@@ -127,8 +123,8 @@ where
     unsafe { each(event(), |slot| slot, given(handler), call_and_send) }
 }
 
-/// Turns a step (a handler, and the closure that calls it) into a stage of the ring. Unlike with [`stage`], a
-/// slot counts as handled only at the end of its batch.
+/// Turns a step into a stage of the ring. Unlike with [`stage`], a slot counts as handled only at the end of
+/// its batch.
 ///
 /// # Safety
 /// The same as for [`stage`].
@@ -158,8 +154,7 @@ pub fn shard<T, S, const WORKERS: usize>(
 }
 
 /// A step or a stage for each of `WORKERS` workers. Each worker sees every slot, because it needs the
-/// *markers*: the slots that hold no entry of the log, such as a request for the scheduled calls that are
-/// due.
+/// markers.
 pub struct Shard<T, const WORKERS: usize>(Vec<T>);
 
 impl<A, W, X, const WORKERS: usize> Shard<Stage<A, W, X>, WORKERS> {
@@ -209,13 +204,11 @@ impl<M: Memory, S: StageConfig<M>, const WORKERS: usize> ShardConfig<M> for Shar
     where
         Self: 'a,
     {
-        // Each worker publishes its progress in its own word of memory. `word` is the index of the first one.
         let mut workers = Vec::new();
         for (at, stage) in self.0.into_iter().enumerate() {
             // SAFETY: the caller upholds the same contract, and the shard has a word for each of its workers.
             workers.push(unsafe { stage.launch::<B, F>(plan, word + at) });
         }
-        // Each `launch` has returned a closure that gives back the worker's handler. Combine them into one.
         Box::new(move || workers.into_iter().map(|worker| worker()).collect())
     }
 }

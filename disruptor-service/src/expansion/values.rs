@@ -1,8 +1,7 @@
 //! Creates and decodes values whose types may lack `Default`.
 //!
-//! The *expansion*, the code that `disruptor!` generates, calls these functions. It picks an implementation
-//! by autoref specialization: several traits have a method of the same name, and rustc takes the first one
-//! whose bounds the user's type meets.
+//! The macro's code picks an implementation by autoref specialization: several traits have a method of the
+//! same name, and rustc takes the first one whose bounds the user's type meets.
 
 use std::marker::PhantomData;
 

@@ -1,9 +1,6 @@
 //! Creates the wrappers of the stages that run in this process.
 //!
-//! A *wrapper* is the service's code around the user's handler of a stage. A *plain* stage has no state and
-//! is no effect. The code that `disruptor!` generates calls these functions, with `stage` as an index into
-//! `D::STAGES`. `has_handler` is false, or `initial` is `None`, if the user has passed `Elsewhere` for the
-//! stage. The `Wiring` has what the wrappers of one run need, and lists the stages that other processes run.
+//! In these functions, `stage` is an index into `D::STAGES`.
 
 use disruptor_pipeline::Elsewhere;
 
@@ -49,8 +46,8 @@ fn runs_here<D: Declaration>(wiring: &Wiring<D>, stage: usize, has_handler: bool
     Ok(is_here)
 }
 
-/// Creates the wrapper around the handler of a plain stage, which is neither stateful nor an effect. Returns
-/// `None` if the stage runs in another process.
+/// Creates the wrapper around the handler of a plain stage. Returns `None` if the stage runs in another
+/// process.
 ///
 /// `has_handler` is false if the program has passed `Elsewhere` for the stage.
 ///
@@ -98,8 +95,8 @@ pub fn effect<D: Declaration>(
     Ok(if is_here { Some(wiring.effect(stage, takes_end_of_batch)) } else { None })
 }
 
-/// Creates the collector, the built-in last stage that releases replies and outputs. Only the process that
-/// has the log gets the collector's settings, so this returns `None` in any other process.
+/// Creates the collector. Only the main process gets the collector's settings, so this returns `None` in a
+/// stage process.
 pub fn collector<D: Declaration>(wiring: &mut Wiring<D>) -> Option<Collector<D>> {
     let has_collector_settings = wiring.collector.is_some();
     if has_collector_settings { Some(wiring.collector()) } else { None }

@@ -1,8 +1,6 @@
 //! The context, which a stateful stage uses instead of the clock, random numbers and I/O.
 //!
-//! An *entry* is one record of the service's log, such as a call. A *scheduled call* is a timer that carries
-//! an input. When it is due, the leader writes it to the log, and it *arrives* at the stages as an entry. An
-//! entry lacks the flag `STRICT` if a release up to bfcde3e wrote it, and must then replay under that
+//! An entry lacks the flag `STRICT` if a release up to bfcde3e wrote it, and must then replay under that
 //! release's rules.
 
 use std::any::{Any, type_name};
@@ -182,8 +180,8 @@ impl Context {
         self.identity(|identity| identity.session)
     }
 
-    /// Calls `read` with the identity of the current entry, which is its caller and its session. Returns
-    /// `None` if the entry has no identity, or while a timer fires.
+    /// Calls `read` with the identity of the current entry. Returns `None` if the entry has none, or while a
+    /// timer fires.
     #[inline]
     pub(crate) fn identity<T>(&self, read: impl FnOnce(&Identity) -> Option<T>) -> Option<T> {
         // While a timer fires, `header` belongs to the entry that comes next, which didn't cause the timer.
@@ -207,7 +205,6 @@ impl Context {
         }
     }
 
-    /// Adds a message for a session to the entry's outputs, or returns why it can't be sent.
     #[inline]
     fn add_session_message(
         &mut self,
@@ -234,7 +231,6 @@ impl Context {
         }
     }
 
-    /// Adds a message for another service to the entry's outputs, unless it is too large.
     #[inline]
     fn add_service_message(&mut self, target: &str, payload: &[u8]) -> Result<(), String> {
         let bytes = payload.len();
@@ -351,10 +347,8 @@ impl Context {
         self.set_timer_nanos(id, self.header.time.saturating_add(delay_nanos));
     }
 
-    /// Sets a timer that calls `on_timer`, in place of any timer with this id.
     fn set_timer_nanos(&mut self, id: u64, due: u64) {
-        // `chain_depths` counts how many timers in a row have set one another without time passing. The new
-        // timer must not inherit that count from the timer that it replaces.
+        // The new timer must not inherit the depth of the timer that it replaces.
         self.chain_depths.remove(&id);
         let replays_earlier_release = !self.header.has(Header::STRICT);
         if replays_earlier_release {
@@ -364,7 +358,6 @@ impl Context {
             return;
         }
         match self.firing {
-            // The handler of the timer `setter` is running, and the new timer is due no later than `setter`.
             Some(setter) if due <= setter.due => self.chain_timer(id, setter),
             _ => self.replace_timer(id, due),
         }
@@ -387,12 +380,10 @@ impl Context {
     /// Cancels any timer or scheduled call with this id, and sets a timer for exactly `due`.
     #[inline]
     fn replace_timer(&mut self, id: u64, due: u64) {
-        // `cancel_timer` also sets `has_changes`, and records the cancellation of a scheduled call.
         self.cancel_timer(id);
         self.timers.set_plain(id, due);
     }
 
-    /// Returns the nanosecond after the current time.
     #[inline]
     fn just_after_now(&self) -> u64 {
         self.header.time.saturating_add(1)
@@ -435,7 +426,6 @@ impl Context {
     /// Encodes the input of a scheduled call, or returns why the log wouldn't take it.
     fn encode_scheduled<I: 'static>(&mut self, input: &I) -> Result<Vec<u8>, String> {
         let InputEncoder { name: expected, encode } = self.input;
-        // `encode` returns `None` if `input` isn't of the service's input type.
         let Some(encoded) = encode(&mut self.buffer, input) else {
             return Err(format!("it is a `{}`, and the service's input is `{expected}`", type_name::<I>()));
         };
@@ -499,7 +489,6 @@ impl Context {
         self.emit_any(Some(key), output);
     }
 
-    /// Emits an event with or without a key. Fails the stage if the event can't be stored.
     fn emit_any(&mut self, key: Option<&str>, output: &(impl Encode + ?Sized)) {
         self.has_changes = true;
         if let Err(error) = self.add_event(key, output) {
@@ -507,7 +496,6 @@ impl Context {
         }
     }
 
-    /// Adds an event for the output stream to the entry's outputs, or returns why it can't be stored.
     #[inline]
     fn add_event(&mut self, key: Option<&str>, event: &(impl Encode + ?Sized)) -> Result<(), String> {
         let is_from_earlier_release = !self.header.has(Header::STRICT);
@@ -524,7 +512,6 @@ impl Context {
     }
 }
 
-/// Fails if an output's key is too long, or if the key and the payload together exceed `max_bytes`.
 #[inline]
 fn check_output_size(key: Option<&str>, payload: &[u8], max_bytes: usize) -> Result<(), String> {
     let key_bytes = key.map_or(0, str::len);

@@ -1,11 +1,7 @@
 //! The replies that clients haven't acknowledged. `docs/reference/formats.md` specifies how a snapshot stores
 //! them.
 //!
-//! A client numbers its calls, and sends the unanswered ones again when it reconnects. This table has their
-//! replies, so that no call is applied twice. A client *acknowledges* a number when it needs no more replies
-//! below that number. A call's *sequence* is its place in the service's log.
-//!
-//! The table *forgets* a client that has long been silent, or to make room. Replicas may forget different
+//! The table forgets a client that has long been silent, or to make room. Replicas may forget different
 //! clients. That is safe, because each replica knows the last sequence that it may have forgotten, and
 //! reports an unknown outcome instead of applying a call again.
 
@@ -41,6 +37,8 @@ const REPLIED: u32 = 0;
 const SKIPPED: u32 = 1;
 const UNAVAILABLE: u32 = 2;
 
+/// The replies to the numbered calls of each client. A client acknowledges a number when it needs no more
+/// replies below that number.
 #[derive(Clone)]
 pub(crate) struct Clients<R> {
     /// The client of the last call, which is kept apart so that its further calls need no lookup.
@@ -78,7 +76,6 @@ impl<R> Client<R> {
         self.calls.push_back(call);
     }
 
-    /// Whether the client's last call is the entry directly before `sequence`.
     #[inline(always)]
     fn has_called_just_before(&self, sequence: Sequence) -> bool {
         self.last_call.sequence == sequence - 1
@@ -127,7 +124,7 @@ impl<R> Client<R> {
         before - self.bytes
     }
 
-    /// Appends the client and its calls to a snapshot. `buffer` is scratch space for the replies.
+    /// `buffer` is scratch space for the replies.
     fn encode(&self, into: &mut Vec<u8>, buffer: &mut EncodeBuffer)
     where
         R: disruptor_journal::Encode,
@@ -141,7 +138,6 @@ impl<R> Client<R> {
         }
     }
 
-    /// Reads what `encode` wrote. Returns `None` if the bytes end too early.
     fn decode(fields: &mut Fields<'_>, decode_reply: &impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
         let first_number = fields.u64()?;
         let next_number = fields.u64()?;
@@ -165,7 +161,7 @@ struct Stored<R> {
 }
 
 impl<R> Stored<R> {
-    /// Appends the call to a snapshot. `buffer` is scratch space for the reply.
+    /// `buffer` is scratch space for the reply.
     fn encode(&self, into: &mut Vec<u8>, buffer: &mut EncodeBuffer)
     where
         R: disruptor_journal::Encode,
@@ -185,7 +181,6 @@ impl<R> Stored<R> {
         put_bytes(into, bytes);
     }
 
-    /// Reads what `encode` wrote. Returns `None` if the bytes end too early.
     fn decode(fields: &mut Fields<'_>, decode_reply: &impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
         let number = fields.u64()?;
         let sequence = fields.i64()?;
@@ -257,7 +252,6 @@ impl<R: Clone> Resumed<R> {
         is_unknown && !may_be_forgotten
     }
 
-    /// Returns the sequence of a stored call.
     pub(crate) fn sequence_of(&self, number: u64) -> Option<Sequence> {
         let index = self.calls.binary_search_by_key(&number, |call| call.number).ok()?;
         Some(self.calls[index].sequence)
@@ -413,7 +407,6 @@ impl<R> Clients<R> {
         self.others.len() >= MAX_CLIENTS || self.bytes() > self.max_bytes
     }
 
-    /// Whether the table is over 90% full.
     fn is_nearly_full(&self) -> bool {
         self.others.len() > MAX_CLIENTS / 10 * 9 || self.bytes() > self.max_bytes / 10 * 9
     }
@@ -445,14 +438,12 @@ impl<R> Clients<R> {
         self.next_expiry = now.saturating_add(CLIENT_TIMEOUT_NANOS / 10);
     }
 
-    /// Drops the oldest replies of each client in `others` that has more than `SMALL_SHARE_BYTES`.
     fn drop_oldest_replies_of_large_clients(&mut self) {
         for client in self.others.values_mut() {
             self.stored_bytes -= client.drop_oldest_replies(SMALL_SHARE_BYTES);
         }
     }
 
-    /// Returns the last call and the id of each client in `others`, with the oldest call first.
     fn others_by_last_call(&self) -> Vec<(Stamp, u128)> {
         let mut clients: Vec<_> = self.others.iter().map(|(id, client)| (client.last_call, *id)).collect();
         clients.sort_unstable();

@@ -1,9 +1,4 @@
 //! Admits the calls and the connections of clients.
-//!
-//! The *gate* is where calls enter the service's log, and is unrelated to a ring's gates. To *publish* a call
-//! is to append it to the log. That returns a *receipt*, which has the entry's sequence, and later tells
-//! whether a disk failure has lost the entry. The *collector* is the built-in stage that passes each reply to
-//! the caller that is registered here. A *mailbox* receives the replies for one connection.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -113,7 +108,6 @@ impl<R> Inner<R> {
         self.readers.as_ref().map_or(Ok(Cow::Borrowed(input)), |readers| readers.admit_call(caller, input))
     }
 
-    /// Whether the log already has a call with this id.
     #[inline]
     fn is_retry(&mut self, id: &str) -> bool {
         let Some(log) = &mut self.log else { return false };
@@ -200,8 +194,7 @@ impl<R> Inner<R> {
 
 impl<R> Gate<R> {
     /// Publishes a call without blocking, and registers its caller. Returns a handle on which to wait for the
-    /// reply. Fails with `CallError::Closed` if the gate isn't accepting calls, as the other `admit` methods
-    /// do.
+    /// reply.
     #[inline]
     pub(crate) fn admit(
         &self,
@@ -310,8 +303,6 @@ impl<R> Gate<R> {
             return Err(CallError::Recovering);
         }
         inner.check_may_publish(inputs.len(), Some(arrived), self.processed())?;
-        // The first call's `causation` holds the client's id and the call's `number`. The other calls just
-        // have the marker `SAME_CLIENT` in their `version`: their client is that of the previous entry.
         let calls = inputs.enumerate().map(
             #[inline(always)]
             |(index, input)| match index {

@@ -1,8 +1,5 @@
 //! Writes the service's own entries and calls, and the entries of channels. No caller waits for them.
 //!
-//! The service's own calls are *scheduled calls*, which its timers make, and *follow-up calls*, which its
-//! effects make. A call's *origin* says who made it, and is stored in its event's field `causation`.
-//!
 //! An entry that can change a state may cancel scheduled calls. So each function here that writes one keeps
 //! its receipt in `last_change`, which `append_scheduled` checks.
 
@@ -47,13 +44,11 @@ impl<R> Inner<R> {
         after_client_calls.max(after_other_changes).max(self.surviving_calls_end)
     }
 
-    /// Fails with `Busy` while a backup keeps the entries of channels out of the log.
     fn check_channels_not_held(&self) -> Result<(), CallError> {
         let is_held = self.channels_held_until.is_some_and(|until| Instant::now() < until);
         if is_held { Err(CallError::Busy) } else { Ok(()) }
     }
 
-    /// Publishes scheduled calls or follow-up calls.
     fn publish_own<'a>(&mut self, calls: &'a [OwnCall]) -> Result<Receipt, CallError> {
         let causations: Vec<_> = calls.iter().map(|call| call.origin.encode()).collect();
         let admit = |call: &'a OwnCall| match self.readers.as_ref().map(|readers| readers.admit(&call.input))
@@ -91,8 +86,6 @@ impl<R> Gate<R> {
             message = message.time(time);
         }
         if let Entry::Hashes(Record { schedule_hash: Some(hash), .. }) = entry {
-            // `hash` is a hash of the calls that the service has scheduled or cancelled. `payload` omits it.
-            // It goes into the event's field `version` instead.
             message = message.version(hash);
         }
         if let Some(kind) = kind {
@@ -185,7 +178,6 @@ impl<R> Gate<R> {
 
     /// Fails unless messages from another service, received at the time `arrived`, may enter the log now.
     fn check_messages_may_enter(&self, inner: &mut Inner<R>, arrived: Instant) -> Result<(), CallError> {
-        // Messages are logged as calls.
         if !inner.accepts_calls {
             return Err(CallError::Closed);
         }

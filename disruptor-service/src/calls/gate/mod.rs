@@ -11,9 +11,6 @@
 //!   waits for a [change](Gate::changed).
 //! - A call doesn't overtake a scheduled call that was due when it arrived.
 //!
-//! This gate isn't one of a ring's gates. A *scheduled call* is one that a timer of the service makes. A
-//! *run* of the service starts with a recovery, and ends with a failure or a stop.
-//!
 //! The supervisor opens the gate in two steps once its run is live: [`Gate::connect`] for the service's own
 //! entries, and [`Gate::start_accepting_calls`] for clients. It closes the gate in the opposite order.
 //!
@@ -61,6 +58,8 @@ const FULL_LOG_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 const MAX_CLOCK_GAP: Duration = Duration::from_secs(10);
 
+/// Admits entries to the service's log, and registers the callers that wait for replies. It is unrelated to a
+/// ring's gates.
 pub(crate) struct Gate<R> {
     inner: Mutex<Inner<R>>,
     /// Every entry below this sequence has passed the collector.
@@ -169,7 +168,6 @@ impl<R> Inner<R> {
         due != NEVER && due <= arrival_nanos(&self.clock, arrived)
     }
 
-    /// Forgets the published scheduled calls once they are processed or lost.
     #[inline]
     fn forget_finished_scheduled(&mut self, processed: Sequence) {
         self.scheduled_in_flight
@@ -190,8 +188,6 @@ impl<R> Inner<R> {
     fn take_lost_receipt(&mut self) -> bool {
         let lost_call = self.last_call_receipt.take_if(|receipt| receipt.is_lost());
         if let Some(receipt) = lost_call {
-            // `changes_end` needs the receipt's `kept_end`. The receipt is being removed, so store that
-            // value.
             self.surviving_calls_end = kept_end(&receipt);
             return true;
         }
@@ -240,8 +236,7 @@ impl<R> Gate<R> {
         }
     }
 
-    /// Returns the sequence below which every entry has passed all stages, including the *collector*, which
-    /// answers the callers.
+    /// Returns the sequence below which every entry has passed the collector.
     #[inline]
     pub(crate) fn processed(&self) -> Sequence {
         // Acquire: pairs with the Release in `set_processed`, so that a later query sees those entries.
@@ -271,7 +266,6 @@ impl<R> Gate<R> {
         inner.surviving_calls_end = 0;
         inner.log = Some(log.publisher());
         inner.clock = Arc::clone(log.steady_clock());
-        // Limit the calls that are published but not yet processed to the capacity of the log's queue.
         inner.max_in_flight = log.ring_size();
     }
 
@@ -312,7 +306,6 @@ impl<R> Gate<R> {
         if inner.full_channel_error != error {
             inner.full_channel_error = error;
             drop(inner);
-            // Wake the callers that wait to be admitted, so that they try again.
             self.changed.notify(usize::MAX);
         }
     }
@@ -323,7 +316,6 @@ impl<R> Gate<R> {
         self.changed.notify(usize::MAX);
     }
 
-    /// Admits the entries of channels to the log again.
     pub(crate) fn release_channels(&self) {
         lock(&self.inner).channels_held_until = None;
         self.changed.notify(usize::MAX);
@@ -376,7 +368,7 @@ impl<R> Gate<R> {
     /// Starts the timeouts of the latest calls, and returns whether a disk failure has lost an entry for
     /// which a caller or a new connection may be waiting.
     ///
-    /// After a loss, wake the *collector*, the stage that answers callers, so that it fails those callers.
+    /// After a loss, wake the collector, so that it fails those callers.
     pub(crate) fn start_timeouts_and_check_for_loss(&self) -> bool {
         let mut inner = lock(&self.inner);
         // The collector normally does this, but it may be stuck.

@@ -1,10 +1,9 @@
 //! Recognises a retry whose bytes differ from those of the first call.
 //!
-//! The *id* of a call is its idempotency key, and the *first call* is the one that the log has under that id.
 //! The log compares only bytes. But a `HashMap` is encoded in another order each time, and a new build may
-//! encode or parse the same request differently. So a call with a known id and other bytes only *claims* to
-//! be a retry. Its caller waits for the first call's reply like any retry, and gets that reply only if the
-//! first call's entry [matches](Claim::matches).
+//! encode or parse the same request differently. So a call with a known id and other bytes only claims to be
+//! a retry. Its caller waits for the first call's reply like any retry, and gets that reply only if the first
+//! call's entry [matches](Claim::matches).
 //!
 //! | module | contents |
 //! |---|---|
@@ -38,7 +37,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(1 << 30);
 pub(crate) struct Claim {
     pub(crate) id: String,
     pub(crate) caller: Option<Caller>,
-    /// The entry that has this id.
+    /// The entry of the first call, which is the one that the log has under this id.
     pub(crate) sequence: Sequence,
     /// The encoded input, or why this build can't make an input of the request.
     pub(crate) input: Result<Vec<u8>, String>,
@@ -57,7 +56,6 @@ impl Claim {
     }
 
     /// Returns true if this call's HTTP body has the same hash as the body of the first call with this id.
-    /// `first_input` and `first_body_hash` are what the log has stored for that first call.
     fn has_same_body(&self, first_input: &[u8], first_body_hash: Option<u32>) -> bool {
         let Some(own_body) = &self.body else { return false };
         if let Some(hash) = first_body_hash {
