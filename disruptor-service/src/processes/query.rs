@@ -1,10 +1,5 @@
 //! Queries that are serializable values. Unlike a closure, a value can be sent to the process that holds the
 //! state.
-//!
-//! A service's *main process* takes the calls and queries, and a *stage process* runs some of the stages for
-//! it. A `Link` is the main process's end of the socket between them, and an `Uplink` is the other end.
-//! `Ports` is the state that the running stages share with the rest of the service, with one *port* for each
-//! worker.
 
 use std::any::{Any, type_name};
 use std::fmt;
@@ -53,7 +48,6 @@ fn short_type_name<Q>() -> String {
     paths.filter_map(|path| path.rsplit("::").next()).collect()
 }
 
-/// Decodes a query from JSON, runs it on the state, and returns its result as JSON.
 fn run_encoded<Q: Query>(state: &dyn Any, query: &[u8]) -> Result<Vec<u8>, QueryError> {
     let mismatch = |error: &dyn fmt::Display| QueryError::Invalid(describe_mismatch::<Q>(error));
     let state = state.downcast_ref().ok_or_else(|| mismatch(&"it expects a different state type"))?;
@@ -88,7 +82,6 @@ pub(super) fn queue_query(
     let uplink = Arc::clone(uplink);
     // `ports` will own the closure below, so a strong reference in the closure would create a cycle.
     let weak_ports = Arc::downgrade(ports);
-    // The closure gets the worker's state, and the last sequence that the state includes.
     ports.workers[worker].query_desk.push(Box::new(move |state, sequence| {
         let Some(ports) = weak_ports.upgrade() else { return };
         match run_query(state, &query) {
@@ -96,7 +89,6 @@ pub(super) fn queue_query(
             Err(error) => uplink.tell(&ports, &Up::Answer { id, outcome: Err(error) }, &[]),
         }
     }));
-    // `push` has only queued the query. Run it now if the worker is parked, that is, between two batches.
     ports.workers[worker].query_desk.run_if_parked();
 }
 
@@ -191,7 +183,6 @@ impl<D: Declaration> Request<'_, D> {
     }
 }
 
-/// Returns the link to the process that runs this stage, or `None` if no link leads to it.
 fn link_to(ports: &Ports, stage: usize) -> Option<Arc<Link>> {
     let peers = ports.peers.get()?;
     // In the main process, `peers` is a `Links`. In a stage process it is an `Uplink`, so the downcast fails.
@@ -209,7 +200,6 @@ fn ask_over_link<Q: Query>(
     let encoded = serde_json::to_vec(query).map_err(|error| CallError::Invalid {
         reason: format!("the query can't be encoded as JSON: {error}"),
     })?;
-    // The caller waits on `pending`. The link calls `complete` when the answer arrives, which ends that wait.
     let (promise, pending) = promise(deadline);
     let complete =
         Box::new(move |outcome, result: &[u8]| promise.complete(decode_answer::<Q>(outcome, result)));

@@ -1,8 +1,4 @@
 //! Starts a service's pipeline on a ring in shared memory.
-//!
-//! The *main process* has the log, and creates the ring. A *stage process* only runs stages, and attaches to
-//! the ring. A `Link` is the main process's connection to one stage process. `Ports` is the data that the
-//! stages of a run share with the service's own threads, and includes the run's failure.
 
 use std::marker::PhantomData;
 use std::mem::offset_of;
@@ -55,7 +51,7 @@ pub trait NotShareable: Sized {
     }
 
     /// Never called: if a service's event isn't `Shareable`, the service refuses to start with a stage that
-    /// is `Elsewhere` (in another process).
+    /// is `Elsewhere`.
     fn disruptor_share<D: Declaration, P>(self, _: &mut Wiring<D>, _: P) -> Result<Launched<D>, Failure> {
         unreachable!("the event isn't `Shareable`")
     }
@@ -86,7 +82,6 @@ impl<E: Shareable> Starter<E> {
         match wiring.role.take() {
             // No other process takes part, so an ordinary ring is enough.
             None => Launched::new(pipeline.spawn()),
-            // This is the main process, which creates the ring in shared memory.
             Some(Role::Main { ring, links, is_stopping }) => {
                 // Replace an earlier ring of this name even if stage processes still use it. They keep that
                 // ring until they are told to detach.
@@ -95,7 +90,6 @@ impl<E: Shareable> Starter<E> {
                 let launched = Launched::new(Ok(created))?;
                 attach_stage_processes(launched, wiring, &ring, links, &is_stopping)
             }
-            // This process only runs stages. It attaches to the main process's ring, and publishes nothing.
             Some(Role::Stages { ring }) => {
                 let options = ring_options(&ring, wiring, pipeline.topology());
                 let running = pipeline.attach(options).map_err(attach_failure)?;
@@ -158,7 +152,6 @@ fn attach_stage_processes<D: Declaration>(
     is_stopping: &dyn Fn() -> bool,
 ) -> Result<Launched<D>, Failure> {
     let ports = Arc::clone(&wiring.ports);
-    // Through `peers`, the service's threads exchange data with the stage processes.
     ports.peers.get_or_init(|| Arc::new(Links(links.clone())));
     let threads = start_all(&links, ring, wiring);
     let ready = wait_until_ready(&links, &ports, is_stopping);
@@ -189,7 +182,6 @@ fn start_all<D: Declaration>(links: &[Arc<Link>], ring: &str, wiring: &Wiring<D>
     threads
 }
 
-/// Adds the thread that reads the link's messages to `threads`, and in a cluster the one that renews leases.
 fn spawn_link_threads<D: Declaration>(
     link: &Arc<Link>,
     wiring: &Wiring<D>,

@@ -1,9 +1,4 @@
 //! A stage process: joins each run of the main process, with fresh clones of its handlers.
-//!
-//! The *main process* owns the service's log. A *run* is one start of the stages, on a new ring and with a
-//! new connection. It ends if any process dies, and the next run starts from the last snapshot. To *join* a
-//! run is to take part in it. `Down` messages come from the main process, and `Up` messages go to it through
-//! the `Uplink`. The `Ports` are the state that a run's threads share within one process.
 
 use std::io::{self, BufReader, Read};
 use std::net::Shutdown;
@@ -148,7 +143,6 @@ impl<D: Declaration> Builder<D> {
         states: Vec<Saved>,
     ) -> Result<(), String> {
         let stream = *reader.get_ref();
-        // The stages send their parts of each snapshot through this channel, to `send_parts`.
         let (sender, parts) = channel();
         // The main process stores the effects' positions, so this process keeps them only in memory.
         let effects = EffectPort::unstored::<D>();
@@ -189,7 +183,6 @@ impl<D: Declaration> Builder<D> {
         let mut wiring = Wiring::new(Arc::clone(ports), start.basis, states, &self.config);
         wiring.stages_elsewhere =
             (0..D::STAGES.len()).filter(|stage| !start.stages.contains(stage)).collect();
-        // Attach to the ring that the main process has created.
         wiring.role = Some(Role::Stages { ring: start.ring });
         let caught = catch_panic(|| (self.recipe.launch)(&mut wiring));
         drop(wiring);
@@ -214,8 +207,7 @@ impl<D: Declaration> Builder<D> {
 
     /// Acts on the main process's messages until the run ends.
     ///
-    /// If an effect is stuck, the main process may turn this run into a *side run*, which goes on only for
-    /// its effects. A new run then takes over the other work, and this process must serve both runs.
+    /// If this run becomes a side run, a new run takes over the other work, and this process must serve both.
     fn handle_messages<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -235,8 +227,6 @@ impl<D: Declaration> Builder<D> {
 
     /// Serves the current run on a new thread, and joins the main process's new runs on this thread until the
     /// current run has ended.
-    ///
-    /// The current run is a *side run*: it has a stuck effect, and goes on only for its effects.
     fn serve_side_run_and_new_runs<'scope>(
         &'scope self,
         scope: &'scope thread::Scope<'scope, '_>,
@@ -259,7 +249,6 @@ impl<D: Declaration> Builder<D> {
     }
 }
 
-/// Returns the uplink on which this run's stages write to the main process, and registers it in the ports.
 fn open_uplink(stream: &UnixStream, ports: &Ports) -> Result<Arc<Uplink>, String> {
     let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
     let uplink = Arc::new(Uplink::new(writer, ports));
@@ -282,11 +271,10 @@ fn end_run(stream: &UnixStream, uplink: &Uplink, ports: &Ports, join_stages: imp
     // closed, so neither will arrive. Wake the stage.
     ports.identities.close();
     uplink.lease_answers.close();
-    // A side run is a run that was kept going because an effect was stuck. The main process, unless it has
-    // died, has already waited for a side run's stages. So wait only briefly here.
+    // The main process, unless it has died, has already waited for a side run's stages. So wait only briefly
+    // here.
     let timeout = if ports.is_side_run() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
     join_stages(timeout);
-    // This makes `send_parts` return.
     ports.send_snapshot_part(Part::StopThread);
 }
 
@@ -296,7 +284,6 @@ fn is_temporary(error: &io::Error) -> bool {
     matches!(error.kind(), NotFound | ConnectionRefused | ConnectionReset | Interrupted)
 }
 
-/// Calls `handle_next` until the run has ended.
 fn handle_until_end(config: &Config, mut reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) {
     let mut goes_on = true;
     while goes_on {
@@ -308,7 +295,6 @@ fn handle_until_end(config: &Config, mut reader: impl Read, uplink: &Arc<Uplink>
 fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) -> bool {
     match message::read(reader) {
         Ok((Down::Status(status), _)) => copy_status(&status, ports),
-        // Store a caller and its session. Entries in the ring refer to them by their index in `identities`.
         Ok((Down::Identity(identity), _)) => _ = ports.identities.push(identity),
         Ok((Down::Lease(time_left), _)) => uplink.lease_answers.push(time_left),
         Ok((Down::Ask { id, worker, name }, query)) => {
@@ -325,7 +311,6 @@ fn handle_next(config: &Config, reader: impl Read, uplink: &Arc<Uplink>, ports: 
     true
 }
 
-/// Copies the main process's status into this process's ports.
 fn copy_status(status: &Status, ports: &Ports) {
     for (effect, (position, is_unknown_to_leader)) in ports.effects.iter().zip(&status.effects) {
         effect.advance(*position);
@@ -335,9 +320,7 @@ fn copy_status(status: &Status, ports: &Ports) {
     ports.is_live.set(status.is_live);
     ports.has_side_run.set(status.has_side_run);
     if status.is_aside {
-        // An effect is stuck, so the main process has made this run a side run, which only runs the effects.
-        // Record that in this process too.
-        // `set_aside` also stores the run's progress, but only the main process needs that number.
+        // Only the main process needs the progress of a side run.
         let dummy_progress = || 0;
         ports.side_run.set_aside(dummy_progress);
     }

@@ -1,10 +1,7 @@
 //! Decides whether a build can run on the stored data, and from which snapshot. It does no I/O.
 //!
-//! A *declared* stage (`StageInfo`) is one of this build, and a *stored* stage (`Stage`) is one in a
-//! manifest. A declared stage *continues* a stored one if they are the same stage, perhaps renamed. The
-//! `Survey` is what was read from the stored data. A *run* is one life of the service, from a recovery to a
-//! failure or a stop. `new_stage`, `removed_stage`, `renamed_stage`, `reshard` and `ignore_snapshots` are
-//! settings of the service's builder.
+//! A declared stage (`StageInfo`) continues a stored one (`Stage`) if they are the same stage, perhaps
+//! renamed.
 //!
 //! The manifest records the sequence at which each change took effect. A new change gets `UNRECORDED`, which
 //! lies after every entry, until a leader replaces it with the end of the log.
@@ -39,7 +36,6 @@ pub(crate) fn judge(
         chosen: chosen.as_ref(),
         // A standby can't rely on an empty log, because it may just not have received the entries yet.
         is_log_empty: leads && survey.log.end == 0,
-        // `replace_stages` fills in the stages.
         manifest: Manifest { stages: Vec::new(), ..survey.manifest.clone() },
         resharded: Vec::new(),
         rebuilds: config.ignores_snapshots,
@@ -51,7 +47,6 @@ pub(crate) fn judge(
     // Only a leader knows how far the effects have got, and where the log ends.
     if leads {
         check_dropped_effects(&survey.manifest, &draft.manifest, &survey.pending_effects, config)?;
-        // The planned changes have no sequence yet. Make them take effect at the end of the log.
         draft.manifest = draft.manifest.effective_by(survey.log.end);
     }
     draft.advance_generation();
@@ -94,13 +89,11 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Records in the manifest which stateful stages this build has removed.
     fn retire(&mut self, removed: &[&Stage]) {
         for stage in removed.iter().filter(|stage| !stage.is_effect) {
             // Older snapshots may hold a state under this id, so no other stage may ever get it.
             self.manifest.retired.push(stage.id.clone());
-            // Without the stage, a replay can reproduce only the results of future entries. `UNRECORDED` is a
-            // placeholder for the end of the log, where those entries begin.
+            // Without the stage, a replay can reproduce only the results of future entries.
             self.manifest.replays_from = UNRECORDED;
             if stage.sends && !self.is_log_empty {
                 // A replay would also lose the messages that the stage may have sent to other services.
@@ -138,7 +131,6 @@ impl Draft<'_> {
         let is_effect = info.kind == StageKind::Effect;
         let starts_at_end = is_effect || self.config.new_stages.iter().any(|name| name == info.name);
         let first_sequence = if starts_at_end {
-            // A leader replaces this placeholder with the end of the log.
             UNRECORDED
         } else {
             self.require_whole_log(info)?;
@@ -192,7 +184,6 @@ impl Draft<'_> {
         }
         let is_rerouted = self.survey.rerouted.contains(&info.name);
         let change = describe_layout_change(stage, info, self.config, is_rerouted)?;
-        // `UNRECORDED` is a placeholder for the end of the log, where the change takes effect.
         stage.resharded_at = UNRECORDED;
         stage.reshards += 1;
         // Replicas compare the hashes of their states. Hashes from before the change cover the old workers,
@@ -209,8 +200,7 @@ impl Draft<'_> {
     /// makes them so. Replicas compare the hashes to detect a divergence.
     fn outdate_snapshots(&mut self) {
         if self.rebuilds {
-            // The states are computed anew from the log. That outdates all snapshots and hashes up to the end
-            // of the log, for which `UNRECORDED` is a placeholder.
+            // The states are computed anew from the log, which outdates all snapshots and hashes so far.
             self.manifest.rebuilt_at = UNRECORDED;
             self.manifest.hashes_from = UNRECORDED;
         } else if self.removes_or_reorders_stages() {
@@ -273,7 +263,6 @@ fn check_replay_loses_no_messages(manifest: &Manifest, chosen: Option<&Candidate
     // Find the first replayed entry that can change a state. Only such an entry can cause a message.
     let first_state_change = match chosen {
         Some(candidate) => candidate.next_state_change,
-        // Without a snapshot, the whole log is replayed.
         None => Some(0),
     };
     let Some(sequence) = first_state_change else { return Ok(()) };
@@ -308,7 +297,6 @@ fn forget_shapes_of_unloaded_states(manifest: &mut Manifest, config: &Config) {
     let is_loaded = |id: &str| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
     shapes.0.retain(|key, _| match key.strip_prefix(STATE_PREFIX) {
         Some(stage_id) => is_loaded(stage_id),
-        // This isn't the shape of a state.
         None => true,
     });
 }
@@ -423,15 +411,14 @@ impl Matches<'_> {
         }
     }
 
-    /// Fails if a stateful stage is *lost*: it is stored, this build lacks it, and no `removed_stage` setting
-    /// names it. With `ignore_snapshots`, this fails only if it can't guess what became of the stage.
+    /// Fails if a stateful stage is stored, this build lacks it, and no `removed_stage` setting names it.
+    /// With `ignore_snapshots`, this fails only if it can't guess what became of the stage.
     fn settle_lost(&mut self, declared: &[&StageInfo], config: &Config) -> Result<(), Failure> {
         let is_lost = |stage: &Stage| !stage.is_effect && !config.removed_stages.contains(&stage.name);
         let Some(lost_index) = self.unmatched_stored.iter().position(|&stage| is_lost(stage)) else {
             return Ok(());
         };
         let lost = self.unmatched_stored[lost_index];
-        // A successor is an added stage that may be the lost stage under a new name.
         let successors = self.possible_successors(lost, declared, config);
         if !config.ignores_snapshots {
             return Err(lost_stage_failure(lost, &successors, declared));
@@ -698,7 +685,6 @@ pub(crate) fn check_dropped_effects(
     Ok(())
 }
 
-/// Returns the effect that stores its position under this key.
 fn owner_of_position<'a>(manifest: &'a Manifest, position_key: &str) -> Option<&'a Stage> {
     manifest.effects().find(|stage| position_name(&stage.id) == position_key)
 }

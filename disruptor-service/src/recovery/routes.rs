@@ -1,8 +1,8 @@
 //! Notices a build that computes other shard keys, although its declaration names the same field.
 //!
 //! A snapshot holds a few recent inputs, and the worker that each of them reaches. A later build routes the
-//! same inputs. Only *plain* stages, which have no state and no effects, run for this. So it covers only the
-//! shards whose upstream stages are all plain.
+//! same inputs. Only plain stages run for this. So it covers only the shards whose upstream stages are all
+//! plain.
 
 use std::ops::Range;
 
@@ -27,7 +27,6 @@ const MAX_SAMPLE_BYTES: usize = 16 << 10;
 /// result may be empty.
 fn routing_stages<D: Declaration>() -> Vec<usize> {
     let mut needed = Vec::new();
-    // A `row` is an index into the topology, which also has built-in stages that `D::STAGES` lacks.
     for row in 0..D::TOPOLOGY.stages.len() {
         let Some(stage) = stage_of::<D>(row) else { continue };
         let routes_by_key = D::STAGES[stage].shard_key.is_some() && D::STAGES[stage].workers > 1;
@@ -99,14 +98,12 @@ pub(crate) fn recent_inputs<D: Declaration>(
     }
 }
 
-/// Adds the inputs of the calls at these sequences of the log, except for the `skipped` ones.
 fn add_logged_inputs(
     inputs: &mut Vec<Vec<u8>>,
     log: &impl Source,
     sequences: Range<Sequence>,
     skipped: &[Sequence],
 ) -> Result<(), Failure> {
-    // `find` serves as a loop over the entries, which ends when the closure returns true.
     log.find(sequences.start, |sequence, entry| {
         let is_past_range = sequence >= sequences.end;
         if !is_past_range
@@ -120,7 +117,6 @@ fn add_logged_inputs(
     Ok(())
 }
 
-/// Adds an input to the sampled ones, if it is new and within the limits.
 fn add_input(inputs: &mut Vec<Vec<u8>>, input: &[u8]) {
     let is_within_limits = input.len() <= MAX_SAMPLE_BYTES && inputs.len() < MAX_SAMPLES;
     if is_within_limits && !inputs.iter().any(|sampled| sampled == input) {
@@ -135,8 +131,8 @@ pub(crate) fn sample<D: Declaration>(
     manifest: &Manifest,
     inputs: Vec<Vec<u8>>,
 ) -> Vec<Sample> {
-    // The router runs only the stages that decide which workers get a call. There is no router if no shard
-    // can be checked, or if one of those stages can't be created in this process.
+    // There is no router if no shard can be checked, or if one of those stages can't be created in this
+    // process.
     let Some(mut router) = Machine::router(recipe, &routing_stages::<D>()) else { return Vec::new() };
     let stage_id = |name: &str| manifest.stage(name).id.clone();
     let to_sample = |input: Vec<u8>| {

@@ -1,13 +1,5 @@
 //! Keeps a run that isn't live in step with the manifest and the skips, and records the manifest when the run
 //! goes live.
-//!
-//! A *run* lasts from a recovery to a failure or a stop, and is *live* once this replica leads and has
-//! replayed its log. Its *plan* is the manifest that it has derived from the stored one and from this build's
-//! stages. `RunError::Replan` ends the run, and starts another one with a new plan. A run's *ports* are the
-//! data that its stages share with the service's threads.
-//!
-//! The *decisions* are an operator's, and are stored in a note of the log: the *skips* of calls that have
-//! failed, and the sequence below which a divergence is accepted.
 
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
@@ -53,10 +45,8 @@ impl Watch {
         self.adopt_manifest(log, ports, next)
     }
 
-    /// Fails with `Replan` if the stored decisions (skipped calls and accepted divergences) have changed so
-    /// that the run can't go on.
+    /// Fails with `Replan` if the stored decisions have changed so that the run can't go on.
     fn check_decisions(&mut self, log: &Stream) -> Result<(), RunError> {
-        // The decisions are stored as a note, a named value of the log. Each save changes the note's version.
         let version = Some(log.note_version(decisions::NOTE));
         if version == self.checked_decisions_version {
             return Ok(());
@@ -92,22 +82,19 @@ impl Watch {
     /// Whether `other` and the planned manifest apply the same rules to the entries that the run has read,
     /// which are those below `next`.
     fn has_same_rules_below(&self, other: &Manifest, next: Sequence) -> bool {
-        // A manifest applies stricter rules for timers and outputs to the entries from `strict_from` on.
         let ours = self.planned.strict_from;
         let theirs = other.strict_from;
         let no_read_entry_is_strict = ours >= next && theirs >= next;
         ours == theirs || no_read_entry_is_strict
     }
 
-    /// Lets the run go on under a manifest that is stored in the log.
     fn switch_to(&mut self, stored: Manifest, ports: &Ports) {
         ports.strict_from.set(stored.strict_from);
         self.planned = stored.clone();
         self.stored = stored;
     }
 
-    /// Whether the run can go on under `decisions`, the operator's current decisions on which calls to skip
-    /// and which divergences to accept. `self` has the decisions with which the run started.
+    /// Whether the run can go on under `decisions`, which may differ from those with which it started.
     fn can_go_on_under(&self, decisions: &Decisions) -> bool {
         // The last skip isn't known to be replicated yet, so it may still be undone.
         if decisions.is_tentative {
@@ -116,8 +103,7 @@ impl Watch {
         // The run skips only the calls in `self.skips`. If a skip was added, the run must end before it
         // reaches that call, which might succeed in this build and so be applied.
         let has_same_skips = decisions.has_skips(&self.skips);
-        // Decisions can also be taken back: a new leader undoes those that weren't replicated. `skips` then
-        // shrinks, or `accepted_below` (the sequence below which divergences are accepted) goes down.
+        // Decisions can also be taken back: a new leader undoes those that weren't replicated.
         let still_accepts_divergence = decisions.accepted_below >= self.accepted_below;
         has_same_skips && still_accepts_divergence
     }
@@ -132,8 +118,8 @@ impl Watch {
 
     /// Whether the plan has a change that takes effect only after `end`, the end of the log.
     fn has_change_after(&self, end: Sequence) -> bool {
-        // `messages_from`, `rebuilt_at`, `first` and `resharded_at` each say where a change takes effect. A
-        // standby doesn't know where the log ends, so it plans changes at `UNRECORDED`, the highest sequence.
+        // A standby doesn't know where the log ends, so it plans changes at `UNRECORDED`, the highest
+        // sequence.
         let plan = &self.planned;
         let removes_stage_that_sent_messages = plan.messages_from == UNRECORDED;
         let rebuilds_states = plan.rebuilt_at == UNRECORDED;
@@ -149,7 +135,6 @@ impl Watch {
 
     /// Whether the plan changes the stored manifest, and was made when the log didn't end at `end`.
     fn has_changes_for_other_end(&self, end: Sequence) -> bool {
-        // This is `None` if a standby has made the plan, because a standby doesn't know where the log ends.
         let Some(end_when_planned) = self.planned_for_log_end else { return false };
         let has_end_moved = end_when_planned != end;
         has_end_moved && self.planned != self.stored

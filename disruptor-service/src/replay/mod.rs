@@ -1,9 +1,5 @@
 //! Replays a stored log through this build, without changing any file.
 //!
-//! A *real start* is what the service would do if it were started on the same data. A `Survey` summarizes
-//! that data: the log's range, the manifest and the snapshots. `Decisions` are the skipped calls and the
-//! accepted divergences. A `Machine` runs the stages on this thread, and a `Pass` feeds it the log.
-//!
 //! | module | contents |
 //! |---|---|
 //! | `directory` | reads the streams while the service may be running |
@@ -129,7 +125,7 @@ impl<D: Declaration> Replay<D> {
         let mut verified = self.replay_and_compare(&stored, &oldest.survey, &manifest)?;
         // Prefer the longer replay's difference, because it may be earlier in the log.
         verified.difference = verified.difference.or(recovery.difference);
-        // Only the recovery shows what a real start would do.
+        // Only the recovery shows what the service would do if it were started on this data.
         verified.starts = recovery.starts;
         Ok(verified)
     }
@@ -155,7 +151,6 @@ impl<D: Declaration> Replay<D> {
             let Some(difference) = &verified.difference else {
                 return Ok(Verification { starts: true, ..verified });
             };
-            // The operator may have passed this sequence to `Builder::accept_divergence`.
             let is_accepted = use_up(&mut unused_acceptances, difference.sequence);
             if !is_accepted {
                 return Ok(Verification { starts: false, ..verified });
@@ -185,7 +180,6 @@ impl<D: Declaration> Replay<D> {
             if !is_skipped {
                 return Err(failure);
             }
-            // Record the skip, so that the next replay gets past this failure.
             stored.decisions.skip_or_accept_divergence(&failure, Some(manifest), stored.survey.log.end);
         }
     }
@@ -301,7 +295,7 @@ impl<D: Declaration> Replay<D> {
     }
 
     /// Records the skips that were configured with `force_skip` in `stored`, in memory only. Fails for a skip
-    /// that a real start would refuse.
+    /// that the service would refuse.
     fn force_skips(&self, stored: &mut Stored) -> Result<(), Failure> {
         for &sequence in &self.shared.config.forced_skips {
             // The stages may have gone past a skip that is already recorded. `check_forced_skip` would then
@@ -322,7 +316,6 @@ impl<D: Declaration> Replay<D> {
             // The outputs can't be read, so there may be some.
             return Ok(true);
         };
-        // Entries are handled in order, so an output of this entry or of any later one is proof.
         Ok(!outputs.is_empty() || self.is_handled_per_snapshot_or_log(stored, sequence)?)
     }
 

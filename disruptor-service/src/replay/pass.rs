@@ -1,8 +1,4 @@
 //! Replays the log once, and compares the results with the recorded ones.
-//!
-//! The leader writes *records* to the log: entries with the hashes of the results of earlier entries. The
-//! *machine* applies entries to this build's stages. A divergence is *accepted* if an operator has told the
-//! service to continue despite it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -139,7 +135,6 @@ impl<'a> Verifier<'a> {
         machine: &mut Machine<D>,
     ) -> Finding {
         match entry {
-            // `record` has the leader's hashes of the results of earlier entries.
             Entry::Hashes(record) => {
                 let verified = self.hashes.verify(sequence, record);
                 // Keep only the entries for which the leader's hashes are still to come.
@@ -187,15 +182,13 @@ impl<'a> Verifier<'a> {
         Finding::of(self.snapshot_hashes.compare_and_remember(hash))
     }
 
-    /// Returns a report with the counts so far.
     fn report(&self) -> Verification {
         Verification {
             first: self.first,
             next: self.next,
             calls: self.calls,
             unverified: self.unverified.values().filter(|entry| entry.is_call).count() as u64,
-            // Placeholders for the callers to fill in. `starts` says whether this build would start on this
-            // log.
+            // Placeholders for the callers to fill in.
             difference: None,
             starts: true,
         }

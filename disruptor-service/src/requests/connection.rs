@@ -1,13 +1,7 @@
 //! The service's side of a client's connection. The server owns the socket and the protocol.
 //!
-//! A client numbers its calls in ascending order. The service stores each reply until the client
-//! *acknowledges* it. After a reconnect, the client resends its unanswered calls. Those that the service
-//! already has are *retries*, and get their stored replies.
-//!
-//! The *gate* admits calls to the log. The *collector* is the last stage, and puts the replies into the
-//! connection's *mailbox*. A *run* is one start of the service's stages, which begins with a recovery. A
-//! *message* is what the service sends to a session without being asked. The *grace period* is how long a
-//! session stays open without a connection.
+//! A client numbers its calls in ascending order. After a reconnect, it resends its unanswered calls. Those
+//! that the service already has are retries, and get their stored replies.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -85,7 +79,6 @@ pub struct Connection<D: Declaration> {
 
 impl<D: Declaration> Drop for Connection<D> {
     fn drop(&mut self) {
-        // Start the session's grace period, unless a newer connection has taken the session over.
         if let Some(attachment) = &self.attachment {
             attachment.detach(nanos(SystemTime::now()));
         }
@@ -192,8 +185,8 @@ impl<D: Declaration> Registration<D> {
                 Err(error) => return Err(shared.explain_closed(error)),
             }
         };
-        // The last stage, the collector, completes `answer`. That stage runs only when the ring has a new
-        // slot, and the service may be idle. So send a marker, which is a slot without a log entry.
+        // The collector completes `answer`, but runs only when the ring has a new slot, and the service may
+        // be idle.
         shared.send_marker();
         Ok((last_receipt, answer.await?))
     }
@@ -360,7 +353,6 @@ impl<D: Declaration> Connection<D> {
     /// Returns the sequence of the last entry that the service has processed.
     #[must_use]
     pub fn processed(&self) -> Sequence {
-        // The gate returns the sequence after the last processed entry.
         self.registration.shared.gate.processed() - 1
     }
 
@@ -510,7 +502,6 @@ impl<D: Declaration> Connection<D> {
             let drop_replies_below = acknowledged.min(first);
             self.log_new_calls(first_new, drop_replies_below, arrived, new_inputs)?;
         }
-        // `poll_replies` answers the retries from the stored replies in `resumed`.
         self.retries.extend(first..first_new);
         // Free the stored replies only if no retry still has to take its outcome from them.
         if self.retries.is_empty() {
@@ -553,8 +544,7 @@ impl<D: Declaration> Connection<D> {
             return Err(CallError::SessionClosed);
         }
         let Registration { shared, client, mailbox } = &self.registration;
-        // Encode `call` as text, for the field `causation` of the first call's log entry. The entries of the
-        // other calls don't repeat it.
+        // Only the first call's entry names the client.
         let call = ClientCall { client: *client, number: first, acknowledged };
         self.causation.clear();
         call.encode(&mut self.causation);

@@ -1,8 +1,7 @@
 //! A session for a gateway that runs in the service's own process.
 //!
-//! A *gateway* is the user's code that serves its clients by a protocol of its own. The session numbers its
-//! calls, and keeps each input until the reply is received. A recovery of the service ends the session's
-//! connection, so the session then opens a new one, and sends the unanswered calls again.
+//! The session numbers its calls, and keeps each input until the reply is received. A recovery of the service
+//! ends the session's connection, so the session then opens a new one, and sends the unanswered calls again.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -36,9 +35,10 @@ pub enum Delivery<R> {
     Message(String),
 }
 
-/// A [session](crate::Builder::sessions) of one client of your own gateway. One thread can send while another
-/// receives. Keep one waiting in [`receive`](Self::receive), which resumes the session after a recovery of
-/// the service. Dropping it closes the session.
+/// A [session](crate::Builder::sessions) of one client of your own gateway, which is code that serves clients
+/// by a protocol of its own. One thread can send while another receives. Keep one waiting in
+/// [`receive`](Self::receive), which resumes the session after a recovery of the service. Dropping it closes
+/// the session.
 pub struct LocalSession<D: Declaration> {
     shared: Arc<Shared<D>>,
     session: Session,
@@ -64,8 +64,6 @@ struct Inner<D: Declaration> {
 impl<D: Declaration> Inner<D> {
     /// Opens a new connection. The unanswered calls must then be sent again.
     fn connect(&mut self, shared: &Arc<Shared<D>>) -> Result<(), CallError> {
-        // `hello.since` is a sequence from before the oldest unanswered call. It must be `None` if there is
-        // no such call.
         if self.unanswered.is_empty() {
             self.hello.since = None;
         }
@@ -97,7 +95,6 @@ impl<D: Declaration> Inner<D> {
         Ok(connection)
     }
 
-    /// Sends the unanswered calls that the current connection doesn't have yet.
     fn resend_unanswered(&mut self) -> Result<(), CallError> {
         let connection = self.connection.as_mut().expect("it is connected");
         let acknowledged = self.first_unanswered;
@@ -178,7 +175,6 @@ impl<D: Declaration> Inner<D> {
     ) -> Poll<Result<Delivery<D::Reply>, CallError>> {
         let Some(connection) = &mut self.connection else { return Poll::Pending };
         let resume = self.hello.session.as_mut().expect("it has asked for a session");
-        // Tell the connection which replies and messages `receive` has already returned to the user.
         connection.acknowledge(self.first_unanswered);
         connection.acknowledge_messages(resume.received);
         let polled = connection.poll_replies(context, |_, outcome| self.replies.push_back(outcome));
@@ -223,7 +219,6 @@ impl<D: Declaration> Inner<D> {
     }
 }
 
-/// Encodes an input, and fails if it is too large for the connection.
 fn encode_within_limit<D: Declaration>(
     connection: &mut Connection<D>,
     input: &D::Input,
@@ -257,7 +252,6 @@ fn take_message_before<D: Declaration>(
         resume.received = number + 1;
         resume.time = message.time;
         taken = Some(String::from_utf8_lossy(&message.json).into_owned());
-        // Stop after this one message.
         false
     });
     taken
@@ -280,7 +274,6 @@ impl<D: Declaration> LocalSession<D> {
             replies: VecDeque::new(),
             is_closing: false,
         };
-        // `flush` connects, which opens the session. Retry while the service is busy or recovering.
         let opened =
             Request::new(shared).retry(|_| inner.flush(shared).map(|connection| connection.session()))?;
         let reason = "the service has no sessions: call `sessions` or `on_session` on its builder".to_owned();

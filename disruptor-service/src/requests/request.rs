@@ -1,11 +1,7 @@
 //! Calls and queries.
 //!
-//! The *gate* admits calls to the log. It never blocks: it refuses a call with `Busy` instead, and the
-//! request tries again when the service has *changed*, which means made progress or entered another phase.
-//! `Shared::explain_closed` replaces the gate's error `Closed` with the actual reason, such as `NotLeader`.
-//!
-//! "Retry" has two meanings here. The methods `retry` and `retry_async` repeat an attempt that was refused. A
-//! call that *is a retry* has the id of a call in the log, and gets that call's reply.
+//! The gate never blocks. It refuses a call with `Busy` instead, and the request tries again when the service
+//! has made progress or entered another phase.
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -140,8 +136,6 @@ impl<'a, D: Declaration> Request<'a, D> {
             }
             let body = None;
             let sent = self.retry(|deadline| self.try_send(input, body, deadline))?;
-            // If the log has the call's id with other bytes, this reads the logged call, and fails unless it
-            // has the same input.
             sent.into_verified_pending()
         })
     }
@@ -190,7 +184,6 @@ impl<'a, D: Declaration> Request<'a, D> {
 
     /// Makes a call whose encoded input is known to be valid.
     async fn call_checked_async(self, input: &[u8]) -> Result<Answer<D::Reply>, CallError> {
-        // The first `await` waits until the call is admitted, and the second for its reply.
         self.retry_async(|deadline| self.try_send(input, None, deadline)).await?.answer().await
     }
 
@@ -240,7 +233,6 @@ impl<'a, D: Declaration> Request<'a, D> {
     pub async fn call_batch_async(self, inputs: &[D::Input]) -> Result<Answer<Vec<D::Reply>>, CallError> {
         let inputs = self.encode_batch(inputs)?;
         self.check_own_effect()?;
-        // The first `await` waits until the calls are admitted, and the second for their replies.
         self.retry_async(|deadline| self.try_send_batch(&inputs, deadline)).await?.await
     }
 
@@ -329,7 +321,6 @@ impl<'a, D: Declaration> Request<'a, D> {
             for input in inputs {
                 let input = checker.encode(buffer, input).map_err(invalid)?;
                 if encoded.bytes.is_empty() {
-                    // Use the size of the first input to estimate the size of the other inputs.
                     let bytes_per_input = input.len().min(MAX_ESTIMATED_INPUT_BYTES);
                     encoded.bytes.reserve(bytes_per_input * inputs.len());
                 }
@@ -388,8 +379,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         Ok(())
     }
 
-    /// Passes a call to the gate, which admits calls to the log. Returns the pending reply, and whether the
-    /// call is new or a retry. `body` is the HTTP body from which a server has parsed `input`, if any.
+    /// Passes a call to the gate. `body` is the HTTP body from which a server has parsed `input`, if any.
     #[inline]
     fn admit(
         &self,
@@ -409,9 +399,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         Ok((pending, Admission::New))
     }
 
-    /// Wakes the collector, the stage that answers calls, so that it answers a retry. The collector runs only
-    /// when the ring has a new slot, but a retry adds nothing to the log. So this sends a *marker*: a slot
-    /// without a log entry.
+    /// Makes the collector answer a retry. It runs only when the ring has a new slot, and a retry adds
+    /// nothing to the log.
     #[inline]
     fn wake_collector(&self) {
         self.shared.send_marker();
@@ -435,7 +424,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         let Some(sequence) = logged_at else { return Ok(None) };
         self.wake_collector();
         // So far only the ids match. Before the reply is used, this call must be compared with the logged
-        // call. `claim` describes this call for that comparison.
+        // call.
         let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
         let claim = Claim {
             id: id.into_owned(),
@@ -455,7 +444,6 @@ impl<'a, D: Declaration> Request<'a, D> {
         deadline: Option<Instant>,
     ) -> Result<Pending<Vec<D::Reply>>, CallError> {
         let gate = &self.shared.gate;
-        // Each two neighbouring offsets are the start and the end of an input.
         let inputs = offsets.windows(2).map(|bounds| &bytes[bounds[0]..bounds[1]]);
         if inputs.len() == 0 {
             // An empty batch logs nothing, and is answered at once.
@@ -490,19 +478,17 @@ impl<'a, D: Declaration> Request<'a, D> {
         Ok(())
     }
 
-    /// Whether the log's entries from the sequence `from` on are enough to block the thread that moves
-    /// entries into the ring.
+    /// Whether the log's entries from the sequence `from` on are enough to block the feeder.
     fn has_long_backlog(&self, from: Sequence) -> bool {
         let current = lock(&self.shared.current);
         let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - from);
         let Some(run) = &current.run else { return false };
-        // That thread may wait until half of the ring is free, so half a ring of entries is enough.
+        // The feeder may wait until half of the ring is free, so half a ring of entries is enough.
         let half_ring = (run.monitor.ring_size() / 2) as Sequence;
         backlog >= half_ring
     }
 
-    /// Returns the `Ports` through which a query reaches the stages' states. Fails with `Recovering` until
-    /// this replica has processed the entry with the sequence `self.after`.
+    /// Fails with `Recovering` until this replica has processed the entry `self.after`.
     pub(crate) fn queried_ports(&self) -> Result<Arc<Ports>, CallError> {
         self.shared.queried_ports(self.after)
     }
@@ -591,7 +577,6 @@ impl<'a, D: Declaration> Request<'a, D> {
         }
     }
 
-    /// Blocks until the service changes, the retry interval is over, or the deadline has come.
     fn wait_for_next_attempt(&self, changed: EventListener, deadline: Option<Instant>) {
         let retry_at = self.retry_interval().map(|interval| Instant::now() + interval);
         match (retry_at, deadline) {
@@ -654,7 +639,6 @@ fn timer_until(deadline: Instant) -> Delay {
     Delay::new(deadline.saturating_duration_since(Instant::now()))
 }
 
-/// Completes when the service has changed, or when the timer has expired.
 fn change_or_timeout<R>(mut changed: Changed<R>, timer: &mut Option<Delay>) -> impl Future<Output = ()> {
     std::future::poll_fn(move |context| {
         let has_timed_out = timer.as_mut().is_some_and(|delay| Pin::new(delay).poll(context).is_ready());
