@@ -1,8 +1,6 @@
 //! The handle of a running service.
 //!
-//! The *supervisor* is the thread that runs the service, and the handle leaves it commands. A *run* is one
-//! start of the stages, which begins with a recovery. A service is *attached* while it has its two streams,
-//! the log and the outputs, and *detached* otherwise.
+//! The handle leaves commands for the supervisor's thread.
 
 use std::fmt;
 use std::ops::Range;
@@ -235,7 +233,6 @@ impl<D: Declaration> Service<D> {
         let deadline = Instant::now().checked_add(timeout);
         let outcome = shared.wait(deadline, || match shared.readable_run() {
             Ok(_) => Some(Ok(())),
-            // Keep waiting.
             Err(CallError::Recovering) => None,
             Err(CallError::Failed(failure)) => Some(Err(Error::Failed(failure))),
             Err(error) => Some(Err(Error::Unavailable(error))),
@@ -408,8 +405,6 @@ impl<D: Declaration> Service<D> {
         if let Some(failure) = &status.failure {
             return Some(Err(failure.clone().into()));
         }
-        // Only a leader saves snapshots. `refusal` returns the error that a call would get, usually
-        // `NotLeader`.
         if !status.leads {
             return Some(Err(self.0.shared.refusal().into()));
         }
@@ -548,7 +543,6 @@ impl<D: Declaration> Service<D> {
             .map_err(|reason| Error::Rejected { reason })
     }
 
-    /// Stores the streams, and sets the phase to `Recovering`.
     fn enter_recovery(&self, streams: &Streams) {
         let shared = &self.0.shared;
         shared.signals.are_grace_periods_paused.set(false);
@@ -649,7 +643,6 @@ impl<D: Declaration> Service<D> {
         targets.extend(self.status().channels.into_iter().map(|channel| channel.target));
         targets.sort();
         targets.dedup();
-        // The route lists the connected services. Without a route, this service is connected to none.
         match lock(&self.0.shared.route).as_ref() {
             Some(route) => route.names_of(&targets),
             None => Vec::new(),

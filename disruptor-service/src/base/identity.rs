@@ -136,7 +136,7 @@ impl JsonSchema for Caller {
     }
 }
 
-/// Whom an entry of the log concerns.
+/// Whom an entry of the log concerns: its caller, its session, and any opening or closing of that session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) caller: Option<Caller>,

@@ -1,8 +1,4 @@
 //! An effect's position, and the follow-up calls that hold it back.
-//!
-//! A *follow-up* is a call that an effect makes to its own service. It waits in the effect's `Outbox`, which
-//! is unrelated to a channel's outbox, until the log has committed it. Its *cause* names the call for which
-//! the effect ran.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -18,7 +14,7 @@ use crate::base::sync::lock;
 use crate::handler::follow_up::FollowUpCall;
 use crate::stored::cause::Cause;
 
-/// The follow-up calls of an effect that aren't committed yet.
+/// The follow-up calls of an effect that aren't committed yet. This is unrelated to a channel's outbox.
 #[derive(Default)]
 pub(crate) struct Outbox {
     pub(crate) calls: VecDeque<FollowUpCall>,
@@ -29,8 +25,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Returns how far the effect's position may move without the risk of losing a follow-up. A *follow-up*
-    /// is a call that the effect makes to its own service. It stays in `calls` until it is committed.
+    /// Returns how far the effect's position may move without the risk of losing a follow-up.
     fn safe_position(&self) -> Sequence {
         match self.calls.front() {
             // The effect made the oldest follow-up while it handled the entry `cause.sequence`. Stay at that
@@ -85,11 +80,8 @@ impl EffectPort {
         lock(&self.outbox).calls.is_empty()
     }
 
-    /// Queues the effect's new calls to its own service, and notes that the effect has handled every entry
-    /// below `finished`.
-    ///
-    /// `change_outbox` then advances the effect's position: to `finished` if no call is queued, and otherwise
-    /// to the entry that caused the oldest queued call.
+    /// Queues new follow-up calls, and notes that the effect has handled every entry below `finished`. The
+    /// position advances at most to the entry that caused the oldest queued call.
     pub(crate) fn queue_and_advance(
         &self,
         calls: impl IntoIterator<Item = FollowUpCall>,

@@ -2,7 +2,7 @@
 //!
 //! After a pause, for example, a replica may not know that another one has taken over. Its effects would then
 //! work through their backlog of calls, beside the new leader's effects. So in a cluster, an effect handles a
-//! call only during a *lease*: a short time after the cluster has confirmed that this replica leads.
+//! call only during a lease, for a short time after the cluster has confirmed that this replica leads.
 
 use std::fmt;
 use std::sync::Arc;

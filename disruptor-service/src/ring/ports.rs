@@ -1,14 +1,4 @@
 //! The data that the stages of one run share with the service's own threads.
-//!
-//! A *run* is one start of the service's ring and stages, which begins with a recovery. The *supervisor* is
-//! the thread that starts and ends the runs, and that logs the entries for due timers. The stages may run in
-//! separate *stage processes*, while the *main process* has the log.
-//!
-//! A worker has two kinds of timers. A *plain* timer calls `on_timer`. A *scheduled call* carries an input,
-//! which the leader writes to the log when it is due. To collect those inputs, the leader sends a *marker*, a
-//! slot without a log entry, through the ring. Each worker that has due calls answers with an *offer*, a list
-//! of them. A *tick* is a log entry without an input. It advances the time, and so fires the plain timers
-//! that are due.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -40,7 +30,7 @@ use crate::snapshot::{CloneCost, Usage};
 use crate::stored::entry::{ClientCall, Entry, OwnCall};
 use crate::stored::timers::{self, Due, DueCall, NEVER, Offer};
 
-/// Connects one worker of a stage with state.
+/// The part of the ports that belongs to one worker of a stateful stage.
 pub(crate) struct Port {
     /// The stage's index in the declaration.
     pub(crate) stage: usize,
@@ -67,7 +57,6 @@ pub(crate) struct Port {
 }
 
 impl Port {
-    /// Returns when the worker's earliest plain timer is due, and when its earliest scheduled call is due.
     pub(crate) fn due(&self) -> Due {
         // SeqCst: pairs with `set_timers`.
         let plain = self.plain_due.load(Ordering::SeqCst);
@@ -79,7 +68,7 @@ impl Port {
         self.due().call <= until
     }
 
-    /// Whether the worker's `offer`, its list of the scheduled calls that are due by `until`, is up to date.
+    /// Whether the worker's offer for `until` is up to date.
     fn has_offered(&self, until: u64, next: Sequence) -> bool {
         // The worker must have handled all entries below `next`, because any of them may cancel a call.
         lock(&self.offer).as_ref().is_some_and(|offer| offer.until == until && offer.next >= next)
@@ -130,6 +119,7 @@ pub(crate) struct QueuedRecord {
     pub(crate) schedule_hash: Option<u32>,
 }
 
+/// What the stages of one run share with the service's own threads. Each process of the run has its own.
 pub(crate) struct Ports {
     pub(crate) signals: Arc<Signals>,
     pub(crate) workers: Vec<Port>,
@@ -267,15 +257,14 @@ impl Ports {
         }
     }
 
-    /// Adds everything that stages in other processes have sent so far.
     pub(crate) fn receive_from_stage_processes(&self) {
         if let Some(peers) = self.peers.get() {
             peers.receive(self);
         }
     }
 
-    /// Stores an identity, which names an entry's caller and session, and sends it to any stage processes.
-    /// Returns the index by which slots refer to that identity in all processes.
+    /// Stores an identity, and sends it to any stage processes. Returns the index by which slots refer to it
+    /// in all processes.
     pub(crate) fn add_identity(&self, identity: Identity) -> u64 {
         if let Some(peers) = self.peers.get() {
             peers.send_identity(&identity);
@@ -359,7 +348,6 @@ impl Ports {
         Usage::now(Duration::from_nanos(busy_nanos))
     }
 
-    /// Whether this run only runs the effects, because one was stuck and another run has taken over the rest.
     pub(crate) fn is_side_run(&self) -> bool {
         self.side_run.is_aside()
     }
@@ -395,7 +383,6 @@ impl Ports {
         self.sleeps_until.store(time, Ordering::SeqCst);
     }
 
-    /// Returns the earliest due times among all workers: one for plain timers, and one for scheduled calls.
     pub(crate) fn due(&self) -> Due {
         self.workers.iter().map(|port| port.due()).fold(Due::NEVER, Due::earliest)
     }
@@ -416,8 +403,8 @@ impl Ports {
         next: Sequence,
         max_calls: usize,
     ) -> Option<Vec<OwnCall>> {
-        // Each worker lists its due calls in an *offer*. Take no offer until every worker with due calls has
-        // made one for `until`, after handling all entries below `next`.
+        // Take no offer until every worker with due calls has made one for `until`, after handling all
+        // entries below `next`.
         if self.workers.iter().any(|port| port.has_calls_due(until) && !port.has_offered(until, next)) {
             return None;
         }
@@ -428,8 +415,7 @@ impl Ports {
         if entries.is_empty() { None } else { Some(entries) }
     }
 
-    /// Takes each worker's *offer*: a list of its scheduled calls that are due by `until`. Returns those
-    /// calls, and when the first of all other calls is due.
+    /// Takes each worker's offer. Returns the offered calls, and when the first of all other calls is due.
     fn take_offers(&self, until: u64) -> (Vec<DueCall>, u64) {
         let mut calls = Vec::new();
         let mut first_unoffered_due = NEVER;
@@ -448,13 +434,13 @@ impl Ports {
         (calls, first_unoffered_due)
     }
 
-    /// Returns the entry that the stages should get: `entry` itself, or a tick (an entry without an input) if
-    /// `entry` is a scheduled call that must no longer run.
+    /// Returns the entry that the stages should get: `entry` itself, or a tick if `entry` is a scheduled call
+    /// that must no longer run.
     ///
     /// Call this only after the stages have handled every earlier entry, so that all replicas decide alike.
     #[inline]
     pub(crate) fn replace_void_call<'a>(&self, entry: Entry<'a>) -> Entry<'a> {
-        // The leader may log several scheduled calls at once. All but the first are *tentative*, because an
+        // The leader may log several scheduled calls at once. All but the first are tentative, because an
         // earlier call's handler may cancel them, or set a timer that must fire before them.
         let Some(timer) = entry.tentative_timer() else { return entry };
         if self.is_first_timer(timer) {

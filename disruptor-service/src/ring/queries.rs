@@ -1,8 +1,5 @@
 //! Runs queries on a worker's state between two of its batches. Queries take no slots of the ring, so they
 //! continue while an effect holds the ring up.
-//!
-//! A worker *parks* its state by leaving it in its `Desk` after a batch, and takes it back for the next
-//! batch.
 
 use std::any::Any;
 use std::sync::Mutex;
@@ -16,7 +13,7 @@ pub(crate) type Query = Box<dyn FnOnce(&dyn Any, Sequence) + Send>;
 
 type Parked = Option<(Box<dyn Any + Send>, Sequence)>;
 
-/// Where a worker leaves its state after each batch, and where queries wait for that state.
+/// Where a worker parks its state between two batches, and where queries wait for that state.
 #[derive(Default)]
 pub(crate) struct Desk {
     /// Locked while queries run. A worker that fails keeps its state, so no query sees half a call.
@@ -30,8 +27,8 @@ impl Desk {
         lock(&self.queries).push(query);
     }
 
-    /// Runs the queued queries if the worker is between two batches, and so has left its state in `parked`.
-    /// Otherwise the worker runs the queries itself, when it calls `park` after its batch.
+    /// Runs the queued queries if the state is parked. Otherwise the worker runs them itself, after its
+    /// batch.
     pub(crate) fn run_if_parked(&self) {
         if !lock(&self.queries).is_empty() {
             self.run(&lock(&self.parked));
@@ -52,7 +49,6 @@ impl Desk {
         lock(&self.parked).take().map(|(state, _)| state)
     }
 
-    /// Runs the queued queries if the state is parked, and otherwise leaves them queued.
     fn run(&self, parked: &Parked) {
         let Some((state, sequence)) = parked else { return };
         let queries = std::mem::take(&mut *lock(&self.queries));

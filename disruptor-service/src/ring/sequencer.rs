@@ -1,8 +1,4 @@
 //! Converts log entries to slots. The result depends only on the log and the operator's decisions.
-//!
-//! The *ports* are the data that this thread shares with the stages and the collector. An *identity* is an
-//! entry's caller and session. It is stored in the ports, and a slot holds only its index. A *tick* is a slot
-//! that has no input, but still fires the timers that are due.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -26,6 +22,7 @@ use crate::stored::cursor::{Cursor, check_version};
 use crate::stored::entry::{ChannelEntry, Entry, Origin, SessionEntry};
 use crate::stored::manifest::UNRECORDED;
 
+/// Applies the log's entries in order, and fills a slot with each.
 pub(crate) struct Sequencer<D: Declaration> {
     pub(crate) cursor: Cursor,
     /// See [`Manifest::strict_from`](crate::stored::manifest::Manifest::strict_from).
@@ -109,8 +106,7 @@ impl<D: Declaration> Sequencer<D> {
         Identity { event: None, ..self.latest_identity.clone() }
     }
 
-    /// Stores an entry's *identity*: its caller, its session, and any opening or closing of that session. The
-    /// entry's slot will refer to the identity by `latest_identity_index`.
+    /// Stores an entry's identity, to which its slot will refer by `latest_identity_index`.
     ///
     /// Returns a flag for that slot: [`Header::IDENTIFIED`], or 0 if there is neither a caller nor a session.
     #[inline(never)]
@@ -160,7 +156,6 @@ impl<D: Declaration> Sequencer<D> {
                 if self.sessions.contains_key(&client) {
                     return None;
                 }
-                // A session's id is the sequence of the entry that opened it.
                 let session = Session(sequence.cast_unsigned());
                 self.sessions.insert(client, session);
                 let change = Change::Open(client, caller.and_then(Caller::parse));
@@ -191,22 +186,17 @@ impl<D: Declaration> Sequencer<D> {
         let channels = &self.ports.channels;
         match entry {
             ChannelEntry::Delivered { target, count, .. } => {
-                // This service is the sender, and `target` has committed `count` of its messages. The flag
-                // makes the collector remove them from the outbox.
                 channels.queue_delivery(target, count);
                 Header::DELIVERY
             }
             ChannelEntry::Resume { sender, from, to } => {
-                // An operator has resumed a halted channel, of which this service is the receiver. Move the
-                // position in that channel to `to`, but only if it is still `from`.
                 channels.move_inbox_if(sender, to, |position| position == from);
                 0
             }
         }
     }
 
-    /// Returns the header of a marker, which is a slot without an entry in the log. It repeats the sequence,
-    /// the time and the version of the last entry.
+    /// Returns the header of a marker. It repeats the sequence, the time and the version of the last entry.
     pub(crate) fn marker(&self) -> Header {
         let Cursor { next, time, version } = self.cursor;
         Header { sequence: next - 1, time, timer: 0, version, flags: 0 }
@@ -240,7 +230,7 @@ impl<D: Declaration> Sequencer<D> {
     }
 
     /// Returns the value for `Header::timer`, a field with two uses. For a scheduled call, it identifies the
-    /// call's timer. For any other entry, it is the index of the latest identity (a caller and a session).
+    /// call's timer. For any other entry, it is the index of the latest identity.
     #[inline(always)]
     fn timer_or_identity_index(&self, entry: Entry<'_>) -> u64 {
         match entry {
@@ -291,8 +281,6 @@ impl<D: Declaration> Sequencer<D> {
             }
             Entry::Session(change, caller) => self.change_session(sequence, change, caller),
             Entry::Received(pairs) => {
-                // Clients have acknowledged messages of their sessions. Each pair is a session and its
-                // acknowledgement. The flag makes the collector apply the queued change.
                 lock(&self.ports.sessions).queue(Change::Received(pairs.to_vec()));
                 Header::CHANGES_SESSIONS
             }

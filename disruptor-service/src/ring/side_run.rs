@@ -1,14 +1,11 @@
 //! Lets a recovery end although an effect is stuck.
 //!
-//! A stuck effect fills its ring, so the stages can't reach the end of the log. The supervisor then *sets
-//! that run aside*, and starts another one, whose effects do nothing. The new run answers calls, and writes
-//! outputs and snapshots. The *side run* follows it through the log with its own copy of the states, and runs
+//! A stuck effect fills its ring, so the stages can't reach the end of the log. The supervisor then sets that
+//! run aside, and starts another one, whose effects do nothing. This main run answers calls, and writes
+//! outputs and snapshots. The side run follows it through the log with its own copy of the states, and runs
 //! the effects. Both share the effects' ports, so positions and follow-up calls work as usual. Once the
 //! effects have caught up, both runs end, and an ordinary one starts from a fresh snapshot. A stage process
 //! serves both runs, each on its own ring.
-//!
-//! A *run* is one start of the service's ring and stages, which begins with a recovery. Its *collector* is
-//! the built-in stage that answers calls and writes outputs. The effects run after it.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -31,17 +28,16 @@ enum Activity {
     #[default]
     BetweenBatches,
     InBatch,
-    /// The run is a side run. `Gate`, which admits the service's calls, then stores the progress of the other
-    /// run. So this run's collector keeps its own progress in `processed`.
+    /// The run is a side run. The gate then has the main run's progress, so this run keeps its own in
+    /// `processed`.
     Aside {
         processed: Sequence,
     },
 }
 
 impl SideRun {
-    /// Sets this run aside: from now on it only runs the effects, and another run answers the calls. Returns
-    /// false, and changes nothing, if the run is aside already, or if the collector (the stage that answers
-    /// calls) is in a batch.
+    /// Makes this run a side run. Returns false, and changes nothing, if it is one already, or if its
+    /// collector is in a batch.
     ///
     /// `processed` returns how far the collector has got. It is called under the lock, so no batch can begin
     /// meanwhile.
@@ -63,8 +59,7 @@ impl SideRun {
         if let Activity::Aside { processed } = *lock(&self.0) { Some(processed) } else { None }
     }
 
-    /// Notes that the collector stage begins a batch. Returns true if this run was set aside, and so only
-    /// runs the effects.
+    /// Notes that the collector begins a batch. Returns true in a side run.
     pub(crate) fn begin_batch(&self) -> bool {
         let mut activity = lock(&self.0);
         let is_aside = matches!(*activity, Activity::Aside { .. });
@@ -78,7 +73,6 @@ impl SideRun {
     /// Notes that the collector has ended its batch, and has handled every entry below `next`.
     pub(crate) fn end_batch(&self, next: Sequence) {
         match &mut *lock(&self.0) {
-            // A run that was set aside stays aside, and only records its progress.
             Activity::Aside { processed } => *processed = next,
             activity => *activity = Activity::BetweenBatches,
         }

@@ -1,7 +1,4 @@
 //! What all runs of a service share with their stages.
-//!
-//! A *run* lasts from a recovery to the next failure or stop. A service's *isolation* lets its server trace a
-//! crash of the process to a handler, and keep that handler from running again.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -61,15 +58,13 @@ impl Signals {
         *lock(&self.lease) = lease;
     }
 
-    /// Returns the guard through which a stage runs the user's code. The guard catches panics. It also tells
-    /// `isolation`, if set, which handler is running, so that a crash of the process can be traced to it.
+    /// Returns the guard through which a stage runs the user's code.
     ///
     /// `stage` is empty for code that belongs to no single stage, such as decoding the inputs.
     pub(crate) fn guard(&self, stage: &str) -> Guard {
         Guard::new(lock(&self.isolation).clone(), stage)
     }
 
-    /// Calls a method of the service's isolation, if the service has one.
     pub(crate) fn with_isolation<T>(&self, call: impl FnOnce(&dyn Isolation) -> T) -> Option<T> {
         let isolation = lock(&self.isolation).clone();
         isolation.map(|isolation| call(&*isolation))

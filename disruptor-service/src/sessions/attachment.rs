@@ -1,7 +1,6 @@
 //! A connection's place in the messages of its session.
 //!
-//! Stages send numbered messages to a session, which keeps them until its client acknowledges them. A session
-//! belongs to at most one connection at a time. Without one, it expires after a *grace period*.
+//! A session belongs to at most one connection at a time.
 
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
@@ -146,7 +145,7 @@ impl Attachment {
 
     /// Updates `next_message_sequence` without passing on any message.
     pub(crate) fn peek_next_message(&mut self) {
-        // `read` always updates that field. With -1 as its `end`, it stops before the first message.
+        // With -1 as its `end`, `read` stops before the first message.
         let before_every_entry = -1;
         self.read(before_every_entry, |_, _| false);
     }

@@ -1,18 +1,17 @@
 //! What only the leader knows of the sessions: who is connected, and when each session must close.
-//!
-//! A session's *grace period* is how long it stays open while its client is disconnected.
 
 use std::collections::BTreeSet;
 
 use crate::base::session::{CloseReason, Session};
 
+/// What the leader knows of a session's client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
     /// This replica doesn't lead, or the session is closed.
     Unknown,
     /// The number identifies the connection.
     Connected(u64),
-    /// The session expires at this time.
+    /// The client is disconnected. The session stays open for a grace period, and expires at this time.
     Absent(u64),
     /// No connection may attach, because the closing entry may be in the log already.
     Closing(CloseReason),

@@ -1,8 +1,7 @@
 //! The leader's decisions: who may attach to a session, and which sessions must close. It does no I/O.
 //!
-//! A session without a connection expires after a *grace period*. Closing takes two steps: the leader marks
-//! the session as closing, and the session is closed once an entry in the log says so. A session's *backlog*
-//! is the messages that its client hasn't acknowledged.
+//! Closing takes two steps: the leader marks the session as closing, and the session is closed once an entry
+//! in the log says so.
 
 use super::leader::{Leader, Presence};
 use super::table::{Record, Sessions};
@@ -212,7 +211,7 @@ impl Sessions {
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         let leader = self.leader.as_ref()?;
         if self.bytes > self.max_bytes() {
-            // The backlogs are too large in total, so the largest must be closed at once.
+            // The unacknowledged messages are too large in total.
             return Some(0);
         }
         leader.deadlines.first().map(|(deadline, _)| *deadline)
@@ -252,7 +251,6 @@ impl Sessions {
         passed.take(max).map(|(_, session)| *session).collect()
     }
 
-    /// Returns the entry for a session that is marked as closing, and the session's caller.
     fn closing_entry(&self, session: Session) -> (SessionEntry, Option<Caller>) {
         let record = &self.records[&session];
         let Presence::Closing(reason) = record.presence else {
@@ -261,7 +259,7 @@ impl Sessions {
         (SessionEntry::Close { client: record.client, session, reason }, record.caller.clone())
     }
 
-    /// Marks the sessions with the largest backlogs as closing, until the other backlogs add up to at most
+    /// Marks the sessions with the most unacknowledged bytes as closing, until the others add up to at most
     /// 90% of the limit.
     fn mark_largest_backlogs_closing(&mut self) {
         let mut by_size: Vec<_> = self.records.iter().map(|(id, record)| (record.bytes, *id)).collect();

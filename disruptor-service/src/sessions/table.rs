@@ -1,10 +1,7 @@
 //! The sessions and their unacknowledged messages. `docs/reference/formats.md` specifies how a snapshot
 //! stores them.
 //!
-//! A *message* here is a private message that a stage sends to one session, and not a channel's message. The
-//! messages of a session are numbered from 0. Every replica has this table. Only the leader also tracks each
-//! session's *presence*: its client is connected or absent, or the session is closing. An absent client has a
-//! *grace period* in which to connect, and then its session expires.
+//! Every replica has this table. Only the leader also tracks each session's presence.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +28,7 @@ const MAX_SESSION_BYTES: usize = 32 << 20;
 /// Stands for the reason of a session that is open.
 const OPEN: u32 = u32::MAX;
 
-/// A private message.
+/// A private message, which a stage sends to one session. The messages of a session are numbered from 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Message {
@@ -101,12 +98,10 @@ impl Record {
 
     /// Returns the message with this number, or `None` if it is acknowledged or doesn't exist yet.
     pub(super) fn message(&self, number: u64) -> Option<&Message> {
-        // `messages` begins with the first unacknowledged message, whose number is `acknowledged`.
         let index = number.checked_sub(self.acknowledged)?;
         self.messages.get(usize::try_from(index).ok()?)
     }
 
-    /// Appends this record, with the id of its session, to a snapshot.
     fn encode(&self, session: Session, into: &mut Vec<u8>) {
         let (reason, closed_at) = match self.closed {
             Some(closed) => (closed.reason as u32, closed.time),
@@ -129,7 +124,6 @@ impl Record {
         }
     }
 
-    /// Reads what `encode` has written. Returns `None` if the bytes are invalid.
     fn decode(fields: &mut Fields<'_>) -> Option<(Session, Self)> {
         let client = fields.u128()?;
         let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
@@ -205,7 +199,6 @@ impl Sessions {
     pub(crate) fn apply(&mut self, Stamp { sequence, time }: Stamp) {
         match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
             Change::Open(client, caller) => {
-                // A session's id is the sequence of the entry that opens it.
                 let session = Session(sequence.cast_unsigned());
                 self.insert(session, Record::new(client, caller));
                 // The client's connection attaches only after this entry. If it never does, the session
@@ -251,7 +244,6 @@ impl Sessions {
         self.bytes -= record.bytes;
         record.bytes = 0;
         record.waker = None;
-        // The session no longer counts towards its caller's limit on open sessions.
         if let Some(caller) = record.caller.take()
             && let Some(count) = self.open_count_by_caller.get_mut(&caller)
         {
@@ -325,8 +317,7 @@ impl Sessions {
         self.mark_closing_on_overflow(session);
     }
 
-    /// Changes a session's presence, and updates the leader's `deadlines`, the times at which sessions must
-    /// close. On a standby, this does nothing.
+    /// Changes a session's presence, and updates the leader's `deadlines`. On a standby, this does nothing.
     pub(super) fn set_presence(&mut self, session: Session, presence: Presence) {
         let Some(leader) = &mut self.leader else { return };
         let Some(record) = self.records.get_mut(&session) else { return };
@@ -356,7 +347,6 @@ impl Sessions {
         }
     }
 
-    /// Marks the session as closing if its unacknowledged messages take too much memory.
     fn mark_closing_on_overflow(&mut self, session: Session) {
         if self.records[&session].bytes > MAX_SESSION_BYTES {
             self.mark_closing(session, CloseReason::Overflow);
@@ -394,7 +384,6 @@ impl Sessions {
     /// Reverses [`encode`](Self::encode). `bytes` come from a snapshot that covers the entries below `next`.
     pub(crate) fn decode(bytes: &[u8], next: Sequence) -> Option<Self> {
         let mut fields = Fields(bytes);
-        // `bytes` is empty if there was no session and no dropped message.
         let dropped_messages = fields.u64().unwrap_or(0);
         // Every message in the snapshot is from an entry below `next`, and may be sent at once.
         let mut sessions = Self { dropped_messages, released_below: next, ..Self::default() };

@@ -1,6 +1,6 @@
 //! Decides whether the stages may clone their states for a snapshot, or would pause calls for too long.
 //!
-//! The alternative to a clone is a *replay*, which computes the states from the log while the stages go on.
+//! The alternative to a clone is to compute the states by a replay of the log, while the stages go on.
 //!
 //! The last clone tells how long the next one takes, unless the states have grown since. Their current size
 //! is unknown. But states can only grow much if their stages spend time, and the process's memory grows.
@@ -132,7 +132,6 @@ impl CloneCost {
         if self.last_snapshot_bytes < MIN_MEASURABLE_BYTES {
             return None;
         }
-        // `max(1)` avoids a division by zero.
         let growth = self.last_snapshot_bytes.max(1) as f64 / measured.bytes.max(1) as f64;
         Some(measured.pause.as_secs_f64() * growth)
     }

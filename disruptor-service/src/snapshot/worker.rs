@@ -1,9 +1,8 @@
 //! One worker's part of a snapshot, and the check that its state reads back.
 //!
-//! A stateful stage has one *worker*, or several if it is sharded. Beside its live state, a worker keeps
-//! `initial`, a copy of the state from before it started. Saved states are checked by loading them into a
-//! clone of `initial`. The checks' error texts lack a subject, because the caller puts the stage's name in
-//! front.
+//! Beside its live state, a worker keeps `initial`, a copy of the state from before it started. Saved states
+//! are checked by loading them into a clone of `initial`. The checks' error texts lack a subject, because the
+//! caller puts the stage's name in front.
 
 use disruptor_engine::fields::Fields;
 use disruptor_journal::BoxError;
@@ -113,7 +112,6 @@ pub(crate) fn check_state<S: State>(
     Ok(())
 }
 
-/// Returns how often each value of a byte occurs.
 fn byte_counts(bytes: &[u8]) -> [usize; 256] {
     let mut counts = [0_usize; 256];
     for byte in bytes {

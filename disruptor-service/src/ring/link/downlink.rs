@@ -1,9 +1,6 @@
 //! The main process's end of the connection to a stage process.
 //!
-//! The main process owns the service's log, and a *stage process* runs some of the stages. The *ports* are
-//! the data that stages share with the service's own threads. Each process has its own ports, and the
-//! messages on the connection keep them in sync. A *run* lasts from one recovery of the service to the next,
-//! and is *live* once this replica leads and has replayed its log.
+//! Each process has its own ports, and the messages on the connection keep them in sync.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -56,7 +53,6 @@ impl Peers for Links {
         }
     }
 
-    /// Sends an entry's caller and session to every stage process.
     fn send_identity(&self, identity: &Identity) {
         for link in &self.0 {
             // Ignore a send error. It closes the connection, and the link's thread then ends the run.
@@ -127,8 +123,7 @@ pub(crate) fn status(ports: &Ports) -> Status {
     }
 }
 
-/// Records that an effect in a stage process has run for the calls below `next`. Queues its `follow_ups`,
-/// which are calls to its own service, for the supervisor to log.
+/// Records that an effect in a stage process has run for the calls below `next`, and queues its `follow_ups`.
 fn advance_effect(ports: &Ports, effect: usize, next: Sequence, follow_ups: Vec<FollowUpCall>) {
     let port = &ports.effects[effect];
     let has_follow_ups = !follow_ups.is_empty();
@@ -237,7 +232,6 @@ impl Link {
         ControlFlow::Break(())
     }
 
-    /// Sends the run's status if it differs from `sent`, and updates `sent`.
     fn send_changed_status(&self, ports: &Ports, sent: &mut Status) {
         let current = status(ports);
         if current != *sent {
@@ -274,8 +268,6 @@ impl Link {
         drop(queries);
     }
 
-    /// Reads the bytes that are in the socket, handles each complete message, and returns the number of bytes
-    /// read.
     fn read_and_handle(&self, inbox: &mut Inbox, ports: &Ports) -> io::Result<usize> {
         let bytes_read = self.append_available(&mut inbox.bytes)?;
         self.handle_complete_messages(inbox, ports)?;
@@ -313,7 +305,6 @@ impl Link {
         result
     }
 
-    /// Applies a stage process's message to the ports.
     fn handle(&self, message: Up, payload: &[u8], state_chunks: &mut HashMap<usize, Vec<u8>>, ports: &Ports) {
         match message {
             Up::Ready => {
@@ -326,7 +317,6 @@ impl Link {
                 ports.workers[worker].first_call_timer.set(first_timer);
                 ports.set_timers(worker, due, count);
             }
-            // The worker lists its scheduled calls that are due, for the supervisor to log.
             Up::Offer { worker, offer } => {
                 *lock(&ports.workers[worker].offer) = Some(offer);
                 ports.signals.supervisor.wake();
@@ -336,7 +326,6 @@ impl Link {
             Up::Position { effect, next, follow_ups } => advance_effect(ports, effect, next, follow_ups),
             Up::EffectError { effect, failure } => *lock(&ports.effects[effect].error) = Some(failure),
             Up::StateChunk { worker } => state_chunks.entry(worker).or_default().extend_from_slice(payload),
-            // A worker has sent all chunks of its state for a snapshot, or couldn't encode the state.
             Up::State { worker, pause, error } => {
                 let bytes = state_chunks.remove(&worker).unwrap_or_default();
                 // The snapshot's thread calls this closure to get the encoded state. The stage process has
@@ -344,7 +333,6 @@ impl Link {
                 let encode = Box::new(|| error.map_or(Ok(bytes), Err));
                 ports.send_snapshot_part(Part::State(FrozenState { worker, encode, pause }));
             }
-            // A snapshot is in progress, and this effect has seen every call before it.
             Up::Effect { effect, is_in_batch } => {
                 ports.send_snapshot_part(Part::Effect { effect, has_unfinished_batch: is_in_batch });
             }

@@ -1,8 +1,7 @@
 //! The connection between the processes of a service.
 //!
-//! The *main process* owns the log, and runs the feeder and the collector. A *stage process* runs some of the
-//! stages. All processes share the ring. Everything else that a stage needs is sent over a Unix socket, which
-//! keeps the [`Ports`](crate::ring::ports::Ports) of a stage process in sync with the main process's ports.
+//! All processes share the ring. Everything else that a stage needs is sent over a Unix socket, which keeps
+//! the [`Ports`](crate::ring::ports::Ports) of a stage process in sync with the main process's ports.
 //!
 //! | module | contents |
 //! |---|---|
@@ -29,9 +28,9 @@ pub(crate) const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// This process's role in a run with several processes.
 pub(crate) enum Role {
-    /// The main process, which creates the ring.
+    /// The main process, which owns the log, creates the ring, and runs the feeder and the collector.
     Main { ring: String, links: Vec<Arc<Link>>, is_stopping: Box<dyn Fn() -> bool> },
-    /// A stage process, which attaches to the ring.
+    /// A stage process, which attaches to the ring, and only runs some of the stages.
     Stages { ring: String },
 }
 

@@ -1,7 +1,4 @@
 //! The socket in a service's directory, through which the stage processes connect to the main process.
-//!
-//! The *main process* owns the service's log, and a *stage process* runs some of its stages. A *run* is one
-//! start of the service's ring and stages.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -25,13 +22,11 @@ fn address(directory: &File) -> PathBuf {
 /// replaces the previous ring, so stale files don't pile up after crashes.
 pub(crate) fn ring_name(directory: &Path, has_side_run: bool) -> io::Result<String> {
     let metadata = fs::metadata(directory)?;
-    // A side run is an earlier run that goes on beside this one, because one of its effects was stuck. It
-    // still uses the ring with the plain name, so this run needs another name.
+    // A side run still uses the ring with the plain name.
     let suffix = if has_side_run { "-2" } else { "" };
     Ok(format!("service-{:x}-{:x}{suffix}", metadata.dev(), metadata.ino()))
 }
 
-/// Connects to the main process.
 pub(crate) fn connect(directory: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(address(&File::open(directory)?))
 }

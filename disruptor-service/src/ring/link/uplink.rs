@@ -1,8 +1,7 @@
 //! A stage process's end of the connection to the main process.
 //!
-//! The *main process* owns the service's log, and a *stage process* runs some of its stages. The stages leave
-//! their outputs, timers, positions and failures in the `Ports` of their own process. This module sends those
-//! changes to the main process, which applies them to its own `Ports`.
+//! The stages leave their outputs, timers, positions and failures in the `Ports` of their own process. This
+//! module sends those changes to the main process, which applies them to its own `Ports`.
 
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
@@ -97,7 +96,6 @@ impl Writer {
         }
     }
 
-    /// Buffers what is new for each worker: its outputs, a summary of its timers, and its offer.
     fn put_worker_changes(&mut self, ports: &Ports) {
         for (worker, (port, sent)) in ports.workers.iter().zip(&mut self.timers).enumerate() {
             let mut outputs = lock(&port.outputs);
@@ -115,15 +113,12 @@ impl Writer {
                 let SentTimers { due, count, first_timer } = timers;
                 put(&mut self.frames, &Up::Timers { worker, due, first_timer, count }, &[]);
             }
-            // When the main process asks, the worker offers a list of its scheduled calls that are due.
             if let Some(offer) = lock(&port.offer).take() {
                 put(&mut self.frames, &Up::Offer { worker, offer }, &[]);
             }
         }
     }
 
-    /// Buffers each effect's new position, its error, and the calls that it has made to its own service
-    /// (`follow_ups`).
     fn put_effect_changes(&mut self, ports: &Ports) {
         for (effect, (port, sent_position)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
             let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
