@@ -1,8 +1,6 @@
 //! Checks that a skip undoes nothing that has left the service.
 //!
-//! A *skip* is an operator's decision that the stages ignore one entry of the log, in every replay and on
-//! every replica. It is too late for a skip once a reply, an output or an effect depends on that entry. A
-//! *run* lasts from a recovery of the service until a failure or a stop.
+//! It is too late for a skip once a reply, an output or an effect depends on the entry.
 
 use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
@@ -189,8 +187,8 @@ pub(super) fn force_skips<D: Declaration>(
         check_forced_skip(sequence, log.next_sequence(), || is_handled(shared, streams, sequence))?;
         decisions.force_skip(sequence);
         decisions.save(log)?;
-        // `save` stores the decisions in a note of the log. With this flag set, a leader runs no effects and
-        // writes no outputs until the standbys have that note.
+        // With this flag set, a leader runs no effects and writes no outputs until the standbys have the
+        // decisions.
         lock(&shared.current).has_unreplicated_notes = true;
     }
     Ok(decisions)

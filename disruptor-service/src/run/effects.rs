@@ -40,7 +40,6 @@ impl<'a, R> EffectWatchdog<'a, R> {
     /// It notices progress only when it is called, so call it repeatedly.
     pub(super) fn is_stuck(&self) -> bool {
         let effects = &self.ports.effects;
-        // An effect has work if its position is behind the entries that the service has processed.
         let has_work = effects.iter().any(|effect| effect.position() < self.gate.processed());
         // Positions only grow, so their sum changes whenever an effect moves.
         let sum: Sequence = effects.iter().map(EffectPort::position).sum();
@@ -65,8 +64,8 @@ pub(super) fn remove_unused_positions(log: &Stream, manifest: &Manifest) -> Resu
     Ok(())
 }
 
-/// On the leader, saves the ids of this build's effects for the standbys, in a *note*: a small value that is
-/// replicated beside the log. Returns true if the note has changed.
+/// On the leader, saves the ids of this build's effects in a note, for the standbys. Returns true if the note
+/// has changed.
 pub(super) fn save_list(log: &Stream, manifest: &Manifest) -> Result<bool, Failure> {
     let mut ids = String::new();
     for effect in manifest.effects() {
@@ -84,7 +83,7 @@ pub(super) fn save_list(log: &Stream, manifest: &Manifest) -> Result<bool, Failu
 /// Sets `is_unknown_to_leader` for each effect that this build has and the leader's build lacks. On a
 /// standby, such an effect skips its calls instead of waiting for the leader.
 pub(super) fn mark_unknown_to_leader(log: &Stream, ports: &Ports, manifest: &Manifest) {
-    // `listed_effects` reads the leader's list of effects. If it is missing or unreadable, change nothing.
+    // If the leader's list is missing or unreadable, change nothing.
     if !ports.effects.is_empty()
         && let Ok(Some(ids)) = log.listed_effects()
     {

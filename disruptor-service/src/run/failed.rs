@@ -3,10 +3,8 @@
 //! The same log would stop the next run in the same way. So the service waits until something has changed:
 //! the operator restarts it, a skip is recorded here or by the leader, or a storage failure may have passed.
 //!
-//! A *run* is one start of the service's ring and stages. A *decision* lets later runs get past a failure: it
-//! skips an input, a timer or an effect, or accepts a divergence. Decisions are stored in a note of the log.
-//! The operator usually asks for one. But if a client's call emits an output that can't be stored, the leader
-//! may skip that call by itself, which *refuses* the call.
+//! The operator usually asks for a skip. But if a client's call emits an output that can't be stored, the
+//! leader may refuse that call, by skipping it without being asked.
 
 use std::time::{Duration, Instant};
 
@@ -73,10 +71,8 @@ pub(super) struct BuildCheckInputs {
 }
 
 impl BuildCheckInputs {
-    /// Reads the replica's current role, and the current versions of the stored manifest and snapshots.
     pub(super) fn now<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> Self {
         let leads = shared.signals.leads.get();
-        // `NOTES` names the two notes that hold snapshots.
         let note_versions = [manifest::NOTE, NOTES[0], NOTES[1]].map(|name| streams.log.note_version(name));
         Self { leads, note_versions }
     }
@@ -293,7 +289,6 @@ fn record_decision_if_allowed<D: Declaration>(
     if failure.kind == FailureKind::Input {
         check_skippable(shared, streams, failure, sequence)?;
     }
-    // This is the manifest with which the failed run started.
     let planned_manifest = lock(&shared.current).manifest.clone();
     let log_end = streams.log.next_sequence();
     decisions.skip_or_accept_divergence(failure, planned_manifest.as_ref(), log_end);

@@ -3,7 +3,7 @@
 //!
 //! The feeder also moves the ring's stage `replicate`, which passes a slot once its entry is committed. So on
 //! the live leader, calls can enter the ring as soon as they are synced, for the stages that don't wait for
-//! `replicate`. Such a slot is *ahead* of the commit.
+//! `replicate`. Such a slot is ahead of the commit.
 //!
 //! A new leader may replace an entry that isn't committed, so these rules keep such an entry from having any
 //! result:
@@ -13,15 +13,6 @@
 //!   committed entries.
 //! - At most half of the ring is ahead. Only the feeder can release those slots, so it must never wait for
 //!   them.
-//!
-//! Other terms:
-//!
-//! - A *run* lasts from one recovery of the service to the next. It is *live* once this replica leads and has
-//!   replayed its log. The *ports* are the data that its stages share with the service's own threads.
-//! - A *side run* only lets stuck effects catch up, while the *main run* answers the calls.
-//! - A *marker* is a slot without an entry. It carries a request to the stages, or fills up a batch.
-//! - *Guests* are the stages that run on the feeder's thread.
-//! - The *sequencer* decodes entries into slots. Its `cursor.next` is the sequence after its last entry.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -121,7 +112,6 @@ impl Replicate {
         Self { progress_word, ..Self::default() }
     }
 
-    /// Whether the ring has the stage `replicate`.
     #[inline]
     fn is_in_ring(&self) -> bool {
         self.progress_word.is_some()
@@ -146,8 +136,8 @@ impl Replicate {
     fn must_begin_batch(&self, sequence: Sequence, entry: Option<Entry<'_>>) -> bool {
         let is_committed = sequence < self.committed;
         if is_committed {
-            // A tentative call is a scheduled call that earlier entries may cancel. The feeder must wait
-            // until the stages have handled those entries, and it can wait only between batches.
+            // The feeder must wait until the stages have handled the entries before a tentative call, and it
+            // can wait only between batches.
             return entry.is_some_and(|entry| entry.tentative_timer().is_some());
         }
         // The first uncommitted entry in the ring must pass `may_run_ahead`, which runs only between batches.
@@ -183,13 +173,12 @@ impl<D: Declaration> Feeder<D> {
     /// The body of the feeder's thread, which publishes the log's entries to the ring through `feed`.
     /// `guests` are the stages that also run on this thread.
     pub(super) fn run(mut self, mut feed: Box<dyn Feed<D::Event>>, mut guests: Option<&mut Guests<'_>>) {
-        // Let the consumer also return entries that are synced, but not committed yet.
         self.consumer.read_ahead();
         if self.replicate.is_in_ring() {
             self.consumer.wake_at_syncs();
         }
         let result = self.publish_until_end(&mut *feed, &mut guests);
-        // `feed` is the ring's producer. Dropping it tells the stages that no more slots follow.
+        // Dropping the producer tells the stages that no more slots follow.
         drop(feed);
         self.release_remaining_slots(&mut guests);
         match result {
@@ -238,8 +227,7 @@ impl<D: Declaration> Feeder<D> {
         self.consumer.next_sequence() - Sequence::from(self.has_peeked_entry)
     }
 
-    /// Publishes the log's entries to the ring until the run ends. On request, it also publishes a marker: a
-    /// slot without an entry, which makes the stages run.
+    /// Publishes the log's entries, and the requested markers, until the run ends.
     fn publish_until_end(
         &mut self,
         feed: &mut dyn Feed<D::Event>,
@@ -269,7 +257,6 @@ impl<D: Declaration> Feeder<D> {
                     // must happen before the feeder waits for anything.
                     let committed_entries = self.peek_committed(committed)?;
                     if committed_entries == 0 {
-                        // Skip `wait_for_work`. The top of the loop calls `release_committed`.
                         continue;
                     }
                     // `publish_turn` may wait for room in the ring, so release the marker first.
@@ -323,8 +310,8 @@ impl<D: Declaration> Feeder<D> {
         }
     }
 
-    /// Returns what other threads have asked the feeder to do. Every request except `stop` needs a marker: a
-    /// slot without an entry. The requests are cleared only if that marker can be published now.
+    /// Returns what other threads have asked the feeder to do. Every request except `stop` needs a marker.
+    /// The requests are cleared only if that marker can be published now.
     #[inline]
     fn take_requests(&self) -> Asked {
         let mut requests = lock(&self.handle.requests);
@@ -371,7 +358,6 @@ impl<D: Declaration> Feeder<D> {
         if committed_entries > 0 {
             return Ok(committed_entries);
         }
-        // No committed entry waits. But synced entries may run ahead: enter the ring before their commit.
         let has_entry_to_run_ahead = self.has_peeked_entry && self.may_run_ahead()?;
         if !has_entry_to_run_ahead {
             return Ok(0);
@@ -466,7 +452,7 @@ impl<D: Declaration> Feeder<D> {
         Ok(Entry::decode(&event).is_some_and(|entry| entry.is_from_client()))
     }
 
-    /// Publishes one slot without an entry, which carries these requests. Returns false if the run is ending.
+    /// Publishes a marker that carries these requests. Returns false if the run is ending.
     fn publish_marker(&mut self, feed: &mut dyn Feed<D::Event>, requests: Requests) -> bool {
         assert!(self.replicate.uncommitted_slots.is_empty(), "a marker follows only committed entries");
         // The marker gets its sequence from the sequencer, so bring the sequencer up to date first.
@@ -477,7 +463,6 @@ impl<D: Declaration> Feeder<D> {
             self.begin_snapshot(&mut header, is_logged);
         }
         if let Some(due) = requests.due_calls {
-            // Ask the stages to list their scheduled calls that are due by the time in `header.timer`.
             header.timer = due;
             header.flags |= Header::ASKS_FOR_CALLS;
         }
@@ -510,9 +495,8 @@ impl<D: Declaration> Feeder<D> {
         if let Some(Entry::Call { origin: Origin::Timer { is_tentative, .. }, .. }) = first_entry {
             // A batch that begins with a scheduled call has only that call.
             count = 1;
-            // A tentative call was logged together with earlier calls, whose handlers may still cancel it or
-            // set a timer that is due sooner. The call must not run then. To find out, wait until the stages
-            // have handled the earlier entries.
+            // The handlers of earlier calls may still cancel a tentative call, or set a timer that is due
+            // sooner. To find out, wait until the stages have handled those calls.
             if is_tentative {
                 let earlier_entries_end = self.sequencer.cursor.next;
                 let are_handled = self.wait_for_collector(|| self.processed() >= earlier_entries_end);
@@ -531,8 +515,7 @@ impl<D: Declaration> Feeder<D> {
     #[inline]
     fn prepare_batch(&mut self, wanted: usize) -> Result<Option<usize>, RunError> {
         let ports = &self.handle.ports;
-        // If an effect is stuck, a new main run takes over the calls, and this run goes on as a side run,
-        // only for the effects. A side run must not overtake the main run.
+        // A side run must not overtake the main run.
         if !ports.is_live.get() && ports.is_side_run() {
             let Some(allowed_entries) = self.wait_for_main_run() else { return Ok(None) };
             return Ok(Some(wanted.min(allowed_entries)));
@@ -541,7 +524,6 @@ impl<D: Declaration> Feeder<D> {
         if !ports.is_live.get() {
             let Some(log) = self.shared.log() else { return Ok(None) };
             self.apply_leaders_notes(&log)?;
-            // For the calls in this range, the leader has already tested that the outputs can be decoded.
             self.sequencer.checked_by_leader = self.consumer.checked();
         }
         Ok(Some(wanted))
@@ -550,8 +532,7 @@ impl<D: Declaration> Feeder<D> {
     /// Waits until the main run has processed the consumer's current entry. Returns how many entries this run
     /// may then publish, or `None` if this run is ending.
     ///
-    /// This run is a side run: it only runs the effects, while the main run answers the calls. The main run
-    /// may fail at a call, and no effect may act on that call.
+    /// The main run may fail at a call, and no effect of this side run may act on that call.
     fn wait_for_main_run(&self) -> Option<usize> {
         let current_entry = self.consumer.next_sequence() - 1;
         let processed_by_main_run = || self.shared.gate.processed();
@@ -563,7 +544,7 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Updates this run from the notes that a leader has stored with `log`. Fails if the run can't continue
-    /// with a changed note. The notes hold the manifest, the calls to skip, and the leader's list of effects.
+    /// with a changed note.
     fn apply_leaders_notes(&mut self, log: &Stream) -> Result<(), RunError> {
         let ports = &self.handle.ports;
         // `recheck_unknown_to_leader` applies the list of effects, and so does the supervisor's thread. Both
@@ -574,7 +555,7 @@ impl<D: Declaration> Feeder<D> {
         Ok(())
     }
 
-    /// Returns the sequence below which every entry has passed this run's last stage, the collector.
+    /// Returns the sequence below which every entry has passed this run's collector.
     fn processed(&self) -> Sequence {
         // `gate` tracks the main run. At any time, a new main run can take over, which makes this run a side
         // run. So read `gate` first: if `by_this_side_run` is still `None` afterwards, `gate` was this run's.
@@ -595,9 +576,8 @@ impl<D: Declaration> Feeder<D> {
     }
 
     /// Fills the slots, starting with the consumer's current entry. If the entries run out or one fails, the
-    /// remaining slots become markers, which are slots without an entry.
+    /// remaining slots become markers.
     fn fill(&mut self, mut slots: Batch<'_, Slot<D::Event>>) -> Result<(), Failure> {
-        // The peeked entry goes into the first slot.
         self.has_peeked_entry = false;
         self.replicate.published_slots += slots.len() as Sequence;
         let mut last_call = None;
@@ -721,11 +701,8 @@ impl<D: Declaration> Feeder<D> {
         }
         let Some(entry) = entry else { return Err(Failure::unknown_entry(sequence)) };
         let ports = &self.handle.ports;
-        // Earlier entries may have cancelled a scheduled call, or have set a timer that is due sooner.
-        // `replace_void_call` then turns the call into an `Entry::Tick`.
         self.sequencer.fill(slot, Stamp::of(&event), ports.replace_void_call(entry))?;
         match entry {
-            // These two arms queue data for the collector (the last stage), and flag the slot to tell it so.
             Entry::Call { origin: Origin::Connection(Some(call)), .. } => {
                 lock(&ports.client_calls).push_back(call);
                 slot.header.flags |= Header::NAMES_CLIENT;
@@ -750,10 +727,10 @@ impl<D: Declaration> Feeder<D> {
         Ok(true)
     }
 
-    /// Records that the log has a follow-up call: a call that `effect` has made to its own service.
+    /// Records that the log has a follow-up call of `effect`.
     ///
-    /// `cause` names the entry for which the effect ran. The effect may run again for that entry, and repeat
-    /// the call. The leader uses `last_logged_cause` to drop the duplicate.
+    /// The effect may run again for the same entry, and repeat the call. The leader uses `last_logged_cause`
+    /// to drop the duplicate.
     #[inline]
     fn note_follow_up(&self, effect: u64, cause: Cause) {
         // This build may not have the effect.
@@ -802,7 +779,6 @@ impl<D: Declaration> Feeder<D> {
         if was_snapshotting {
             return;
         }
-        // A snapshot either clones the states, which pauses the calls, or rebuilds them by replaying the log.
         // An unlogged snapshot always clones, because the service accepts no calls at that time anyway.
         let uses_replay = is_logged && self.prefers_replay_to_clone();
         ports.is_snapshot_by_replay.set(uses_replay);
@@ -812,7 +788,6 @@ impl<D: Declaration> Feeder<D> {
             inboxes: lock(&ports.channels.inboxes).clone(),
             is_logged,
         });
-        // Each stage sends its own part of the snapshot when it reaches the slot with this flag.
         header.flags |= Header::SNAPSHOT;
     }
 

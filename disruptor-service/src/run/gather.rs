@@ -1,8 +1,4 @@
 //! Before each run, the main process waits until every stage has a process.
-//!
-//! A *run* is one start of the service's ring and stages. Some stages may run in other processes, which share
-//! the ring's memory. Each of them connects to a Unix socket of the *main process*, which has the log. Such a
-//! connection is a *link*.
 
 use std::io::{self, Write as _};
 use std::os::unix::net::UnixStream;
@@ -36,8 +32,7 @@ pub(super) fn gather<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wirin
         return Ok(());
     }
     let listener = Listener::bind(directory).map_err(|error| cannot_listen(directory, error))?;
-    // If an effect was stuck, an earlier run may continue beside this one, as a "side run". The earlier run
-    // still uses its shared-memory ring, so this run's ring needs another name.
+    // A side run still uses its ring, so this run's ring needs another name.
     let has_side_run = wiring.ports.has_side_run.get();
     let ring = ring_name(directory, has_side_run).map_err(|error| cannot_listen(directory, error))?;
     let mut links = Vec::new();
@@ -77,12 +72,11 @@ fn accept_processes<D: Declaration>(
             has_warned = true;
             warn_of_missing_stages::<D>(&names, directory);
         }
-        // Wait only briefly, in order to notice a stop. `None` means that no process has connected.
+        // Wait only briefly, in order to notice a stop.
         let accepted =
             listener.accept(STOP_POLL_INTERVAL).map_err(|error| cannot_listen(directory, error))?;
         let Some(stream) = accepted else { continue };
-        // `admit` removes the process's stages from `missing`. A process that isn't admitted sees the
-        // connection close, and tries again.
+        // A process that isn't admitted sees the connection close, and tries again.
         if let Ok(Some(link)) = admit::<D>(stream, shared, &mut missing) {
             links.push(link);
         }
@@ -97,7 +91,6 @@ fn cannot_listen(directory: &Path, error: io::Error) -> Failure {
 /// have attached. It is left over if its run ends earlier.
 pub(super) fn remove_ring(config: &Config) {
     let Some(directory) = config.directory.as_deref() else { return };
-    // `ring_name` gives a ring one of two names, so try both.
     for has_side_run in [false, true] {
         if let Ok(name) = ring_name(directory, has_side_run)
             && let Ok(ring) = disruptor_ipc::Ring::open(name)

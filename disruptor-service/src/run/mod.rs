@@ -1,7 +1,6 @@
 //! The threads of a service.
 //!
-//! A *run* starts with a recovery, and ends with a failure or a stop. No state in memory outlives its run, so
-//! a stage that panicked can't corrupt the next run.
+//! No state in memory outlives its run, so a stage that panicked can't corrupt the next run.
 //!
 //! | thread | job |
 //! |---|---|

@@ -1,6 +1,4 @@
-//! Starts a run: loads a snapshot, creates the stages, and starts the threads. A *run* lasts from a recovery
-//! until a failure or a stop. Its *ports* are the data that its stages share with the service's own threads.
-//! The `Decisions` say which calls are skipped, and which divergence is accepted.
+//! Starts a run: loads a snapshot, creates the stages, and starts the threads.
 //!
 //! A recovery trusts only the stored data, and the feeder replays the log as it would read new calls. Each
 //! kind of result has its own record of what has already left the service, so the replay repeats none:
@@ -68,9 +66,8 @@ use crate::stored::replies::Replies;
 
 /// Starts a run from the stored data.
 ///
-/// If a stuck effect has held up an earlier run, that run continues as a [side run](crate::ring::side_run).
-/// The side run then runs all effects, and `side_run_effects` has their ports. With `None`, the new run runs
-/// the effects itself.
+/// If a [side run](crate::ring::side_run) runs the effects, `side_run_effects` has their ports. With `None`,
+/// the new run runs the effects itself.
 pub(super) fn start<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
@@ -84,7 +81,6 @@ pub(super) fn start<D: Declaration>(
         return Err(Failure::new(FailureKind::Crash, reason));
     }
 
-    // Read the stored data.
     let store = Store::open(log)?;
     let outputs_hold = outputs::Hold::open(outputs)?;
     // On a full disk, the recovery fails until the outputs have room.
@@ -94,10 +90,8 @@ pub(super) fn start<D: Declaration>(
     let tail = recovery.read_outputs_to_compare()?;
     recovery.report(loaded.status);
 
-    // The stages will send their parts of each new snapshot over this channel, to the snapshot thread.
     let (part_sender, part_receiver) = channel();
 
-    // Start the stages from the loaded snapshot's contents.
     let ports = recovery.open_ports(side_run_effects, loaded.sessions, &loaded.states, part_sender)?;
     ports.channels.restore(loaded.channels, recovery.shared.config.targets::<D>());
     let large_slots = Arc::new(LargeSlots::new(log.memory(), D::TOPOLOGY.ring, needs_drop::<D::Event>()));
@@ -106,7 +100,6 @@ pub(super) fn start<D: Declaration>(
     let Launched { feed, monitor, join: stop_stages, feeder_sender, replicate } =
         launch(shared, &mut wiring)?;
 
-    // Start the threads that write snapshots, feed the log to the stages, and run queries.
     let consumer = log.consumer(Start::At(recovery.cursor.next));
     let handle = recovery.run_handle(ports, monitor, &consumer);
     let writer = recovery.snapshot_writer(&handle, store, outputs_hold, loaded.hash);
@@ -124,8 +117,7 @@ pub(super) fn start<D: Declaration>(
     Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, holds, recovery.preconditions))
 }
 
-/// Returns the samples of the newest stored snapshot, if there is one. A sample is a recent input with the
-/// workers that it was routed to. Samples reveal whether a new build routes inputs differently.
+/// Returns the samples of the newest stored snapshot, if there is one.
 fn newest_samples(found: &Survey) -> Vec<Sample> {
     found.snapshots.first().map_or_else(Vec::new, |newest| newest.snapshot.samples.clone())
 }
@@ -136,7 +128,6 @@ fn handled_end(found: &Survey, written: Written) -> Sequence {
     // The snapshots are sorted with the newest first.
     let snapshot_end = found.snapshots.first().map_or(0, |newest| newest.snapshot.cursor.next);
     match written {
-        // `sequence` is that of the log's entry that has caused the output.
         Written::UpTo(last_output) => snapshot_end.max(last_output.sequence + 1),
         Written::Count(_) => snapshot_end,
     }
@@ -237,7 +228,6 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let manifest_version = log.note_version(manifest::NOTE);
         let found = survey(log, &lock(&shared.recipe), &shared.config, &decisions, Some(written))?;
 
-        // `judge` consumes the survey, so first copy what the run needs from it.
         let stored_manifest = found.manifest.clone();
         let snapshot_problem = found.problem.clone();
         let log_end = found.log.end;
@@ -312,7 +302,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             skips = self.decisions.skips.len(),
             "recovering"
         );
-        // `gate` tracks how far the stages have got. The snapshot already covers the entries below `first`.
+        // The snapshot already covers the entries below `first`.
         self.shared.gate.set_processed(first);
         self.shared.update(|current| {
             let status = &mut current.status;
@@ -332,15 +322,13 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         });
     }
 
-    /// Replaces a stage's id with the stage's name, if the manifest has that id.
     fn replace_id_with_name(&self, id: &mut String) {
         if let Some(stage) = self.manifest.stages.iter().find(|stage| stage.id == *id) {
             id.clone_from(&stage.name);
         }
     }
 
-    /// Creates the ports, which are the data that the run's threads share. `states` are the loaded states of
-    /// the stages, and `parts` sends the parts of a snapshot to the thread that writes it.
+    /// `states` are the loaded states of the stages, and `parts` leads to the thread that writes snapshots.
     fn open_ports(
         &self,
         side_run_effects: Option<Arc<[EffectPort]>>,
@@ -350,9 +338,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> Result<Arc<Ports>, Failure> {
         let has_side_run = side_run_effects.is_some();
         let effects = match side_run_effects {
-            // An earlier run, the side run, goes on running the effects. Share its ports for them.
             Some(effects) => effects,
-            // This run has the effects, which resume at their stored positions.
             None => effects::open::<D>(self.log, &self.manifest)?.into(),
         };
         let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::clone(&self.shared.signals), parts));
@@ -375,8 +361,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
-    /// Returns the settings of the collector, the built-in stage that releases replies and writes outputs.
-    /// `tail` has the newest stored outputs, which the collector compares with the replayed outputs.
+    /// Returns the collector's settings. `tail` has the stored outputs with which it compares the replayed
+    /// ones.
     fn collector(
         &self,
         replies: Replies,
@@ -454,8 +440,6 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         })
     }
 
-    /// Creates the `Watch`, with which the run notices a manifest or a skip that is stored after it has
-    /// started.
     fn watch(&self) -> Watch {
         Watch {
             planned: self.manifest.clone(),
@@ -480,9 +464,8 @@ impl<'a, D: Declaration> Recovery<'a, D> {
     ) -> SnapshotWriter<D> {
         let mut replayer =
             Replayer { baselines: Vec::new(), decisions: self.decisions.clone(), limits: self.limits() };
-        // `replayer` computes a snapshot by replaying the log from a baseline, a point at which the states'
-        // hash is known. The run's start is the first baseline, except after a reshard. A reshard moves
-        // states between workers, so `loaded_hash` no longer describes them.
+        // The run's start is the first baseline, except after a reshard. A reshard moves states between
+        // workers, so `loaded_hash` no longer describes them.
         if self.resharded.is_empty() {
             replayer.add_baseline(Baseline {
                 next: self.cursor.next,
@@ -504,8 +487,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         }
     }
 
-    /// Creates the sequencer, with which the feeder decodes the log's entries into the ring. If the snapshot
-    /// was taken between calls that a client sent together, `inherited` has the caller and the session for
+    /// If the snapshot was taken between calls that a client sent together, `inherited` has the identity for
     /// the remaining calls.
     fn sequencer(&self, ports: &Arc<Ports>, inherited: Identity) -> Sequencer<D> {
         let config = &self.shared.config;
@@ -516,7 +498,6 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         sequencer
     }
 
-    /// Creates the feeder, which passes the entries from `consumer` to the stages.
     fn feeder(
         &self,
         writer: &SnapshotWriter<D>,
@@ -609,9 +590,8 @@ fn spawn_feeder<D: Declaration>(
     placement: &Placement,
 ) -> Option<JoinHandle<()>> {
     if let Some(feeder_sender) = feeder_sender {
-        // The feeder shares its thread with some stages, the `guests`. The ring has already started that
-        // thread, which waits for this closure. If the send fails, the thread has ended and the ring has
-        // failed, which the supervisor notices.
+        // The ring has already started the feeder's thread, which waits for this closure. If the send fails,
+        // the thread has ended and the ring has failed, which the supervisor notices.
         drop(feeder_sender.send(Box::new(move |guests| feeder.run(feed, Some(guests)))));
         return None;
     }

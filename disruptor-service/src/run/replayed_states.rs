@@ -3,9 +3,8 @@
 //! Fresh stages load an earlier snapshot, and replay the log without effects. They arrive at the live states
 //! on two conditions:
 //!
-//! - They begin with the states that the live stages had at that point, the *baseline*. A hash checks this.
-//! - The handlers are deterministic. The *digest* checks this. It is a hash of the replies, outputs, messages
-//!   and scheduled calls, and the replay must arrive at the live run's digest.
+//! - They begin with the states that the live stages had at that point. A hash checks this.
+//! - The handlers are deterministic. To check this, the replay must arrive at the live run's digest.
 
 use std::thread;
 use std::time::Duration;
@@ -61,7 +60,7 @@ impl From<Failure> for ReplayError {
 pub(super) struct Replayer {
     /// The oldest comes first.
     pub(super) baselines: Vec<Baseline>,
-    /// The operator's decisions, such as which calls to skip. A replay must follow them too.
+    /// Those of the live run, which a replay must follow too.
     pub(super) decisions: Decisions,
     pub(super) limits: Limits,
 }
@@ -96,8 +95,7 @@ impl Replayer {
         &self,
         target: &Target<'_, D>,
     ) -> Result<Vec<FrozenState>, ReplayError> {
-        // `guard` catches a panic, and lets the server trace a crash of the whole process to this replay. A
-        // replay runs all stages, so the guard names none.
+        // A replay runs all stages, so the guard names none.
         let no_stage = "";
         let guard = target.shared.signals.guard(no_stage);
         let guarded_replay = || match guard.run_snapshot_code(|| self.replay(target)) {
@@ -128,8 +126,7 @@ impl Replayer {
         }
         assert_eq!(machine.next_sequence(), target.next, "a snapshot follows its own entry");
 
-        // `digest` hashes the replayed calls' results, and `target.digest` those of the live stages. If the
-        // results differ, the states may differ too.
+        // If the results differ from those of the live stages, the states may differ too.
         if digest != target.digest {
             return Err(ReplayError::Failed(format!(
                 "the calls from sequence {} to {} have other results the second time, so a handler isn't \
@@ -138,7 +135,6 @@ impl Replayer {
                 target.next - 1
             )));
         }
-        // `freeze` moves the states out of the stages.
         Ok(machine.freeze()?)
     }
 
@@ -150,7 +146,6 @@ impl Replayer {
         first: Sequence,
         snapshot: Option<Snapshot>,
     ) -> Result<Machine<D>, Failure> {
-        // Use the same manifest as the live stages.
         let manifest = lock(&target.handle.watch).planned.clone();
         let decisions = self.decisions.clone();
         // `resharded` is empty, because `snapshot` has the states exactly as the live workers had them.
@@ -166,8 +161,7 @@ impl Replayer {
         Machine::repeating(&recipe, &target.shared.config, snapshot, basis, target.next)
     }
 
-    /// Returns the newest of the `baselines` from which a replay can start, with the snapshot to load. A
-    /// baseline records the `hash` that the live states had at the sequence `next`.
+    /// Returns the newest of the `baselines` from which a replay can start, with the snapshot to load.
     fn load_baseline(&self, log: &Stream) -> Result<(Baseline, Option<Snapshot>), ReplayError> {
         let first_retained = log.first_sequence().map_err(Failure::storage)?;
         for &baseline in self.baselines.iter().rev() {
@@ -179,7 +173,6 @@ impl Replayer {
                 // Only the baseline at the start of the log has no hash, and it needs no snapshot.
                 return Ok((baseline, None));
             };
-            // The replay needs a stored snapshot whose states have the baseline's `hash`.
             if let Some(snapshot) = find_snapshot(log, baseline.next, hash)? {
                 return Ok((baseline, Some(snapshot)));
             }
@@ -200,7 +193,6 @@ fn run_on_large_stack<T: Send>(
     })
 }
 
-/// Reads the next entry of the log, applies it to the stages, and adds its results to `digest`.
 fn apply_next_entry<D: Declaration>(
     machine: &mut Machine<D>,
     entries: &mut Consumer,
@@ -221,7 +213,6 @@ fn apply_next_entry<D: Declaration>(
 
 /// Returns the stored snapshot that ends at `next` and has this hash, if there is one.
 fn find_snapshot(log: &Stream, next: Sequence, hash: u64) -> Result<Option<Snapshot>, ReplayError> {
-    // The log stores its two snapshots as notes with these names.
     for name in NOTES {
         // Skip a note that can't be read. A recovery reports such a note, and the next snapshot replaces it.
         let Ok(Some(bytes)) = log.note(name) else { continue };

@@ -1,9 +1,4 @@
 //! What a service's handles share with its threads. These values outlive a run.
-//!
-//! A *run* lasts from a recovery to a failure or a stop, and the *supervisor* is the thread that starts one
-//! run after the other. The *gate* admits calls to the log. The *ports* are the data that a run's stages
-//! share with the service's threads. A *marker* is a slot that passes through the ring without an entry in
-//! the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -152,7 +147,6 @@ pub(crate) struct Requests {
 }
 
 impl RunHandle {
-    /// Changes the requests to the feeder, and interrupts its wait for the log.
     pub(crate) fn ask_feeder(&self, request: impl FnOnce(&mut Requests)) {
         request(&mut lock(&self.requests));
         self.feeder_interrupt.stop();
@@ -200,18 +194,15 @@ impl<D: Declaration> Shared<D> {
         self.gate.changed.notify(usize::MAX);
     }
 
-    /// Lets `add` record a command for the supervisor, and wakes the supervisor.
     pub(crate) fn command(&self, add: impl FnOnce(&mut Commands)) {
         add(&mut lock(&self.commands));
         self.signals.supervisor.wake();
     }
 
-    /// Returns true once the supervisor has been told to stop.
     pub(crate) fn is_stopping(&self) -> bool {
         lock(&self.commands).stop.is_some()
     }
 
-    /// Returns the log, unless the service is detached.
     pub(crate) fn log(&self) -> Option<Stream> {
         lock(&self.current).streams.as_ref().map(|streams| streams.log.clone())
     }

@@ -5,10 +5,8 @@
 //! everything that the earlier entries have caused is durable: their outputs, the work of their effects, and
 //! the follow-up calls of those. [`crate::snapshot`] says what retention may then remove.
 //!
-//! A *run* is one start of the service's ring and stages. A *follow-up call* is a call that an effect makes
-//! to its own service. The workers' states are obtained in one of two ways. *By clone*, each live worker
-//! pauses to copy its state. *By replay*, fresh stages compute the states from an earlier snapshot and the
-//! log.
+//! Either each live worker pauses to clone its state, or fresh stages compute the states by a replay from an
+//! earlier snapshot.
 
 use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
@@ -169,13 +167,11 @@ impl<D: Declaration> SnapshotWriter<D> {
                 // ending. There is nothing to save, and no failure to show.
                 Err(Unsaved::Replay(ReplayError::RunIsEnding)) => Ok(None),
                 Err(Unsaved::Replay(ReplayError::Failed(reason))) => {
-                    // Ask for another snapshot, which clones the live states instead.
                     self.fall_back_to_clone(&reason);
                     Ok(None)
                 }
                 Err(Unsaved::Failed(failure)) => Err(failure),
             };
-            // Allow the next snapshot to begin.
             self.handle.ports.is_snapshotting.set(false);
             self.show_outcome(saved);
             // The supervisor may be waiting for this snapshot to end.
@@ -192,8 +188,6 @@ impl<D: Declaration> SnapshotWriter<D> {
     ) -> Result<Option<SnapshotStatus>, Failure> {
         let bytes = snapshot.states.iter().map(|state| state.bytes.len()).sum();
         let hash = snapshot.hash();
-        // To compute a later snapshot, `replayer` may load this one and replay the log from there. It needs
-        // `hash` to recognize this snapshot, and `digest` to continue the running hash of the calls' results.
         self.replayer.add_baseline(Baseline { next: snapshot.cursor.next, hash: Some(hash), digest });
         let saved = self.save_or_verify(snapshot, hash, pause, occasion);
         self.note_cost(Measurement { bytes, pause }, occasion);
@@ -310,7 +304,6 @@ impl<D: Declaration> SnapshotWriter<D> {
         Ok(states.into_iter().map(|state| (state.encode)()).collect())
     }
 
-    /// Returns the failure of a snapshot that found the effect with this index in the middle of a batch.
     fn unfinished_batch(&self, effect: usize) -> Failure {
         let name = D::STAGES[self.handle.ports.effects[effect].stage].name;
         let reason = format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
@@ -345,7 +338,7 @@ impl<D: Declaration> SnapshotWriter<D> {
     fn wait_for_effects(&self, next: Sequence) -> Result<(), Unsaved> {
         let ports = &self.handle.ports;
         while ports.effects.iter().any(|effect| self.has_work_below(effect, next)) {
-            // A side run only finishes the work of the effects. Another run has taken over the snapshots.
+            // The main run has taken over the snapshots from a side run.
             if ports.is_stopping.get() || ports.is_side_run() {
                 return Err(Unsaved::RunEnded);
             }
@@ -479,9 +472,6 @@ impl<D: Declaration> SnapshotWriter<D> {
     }
 
     /// Adds samples to the snapshot, and keeps them for the next snapshot.
-    ///
-    /// A sample is a recent input, with the workers that this build routes it to. If a later build routes the
-    /// input to other workers, it knows that a shard key has changed.
     fn add_samples(&mut self, snapshot: &mut Snapshot) -> Result<(), Failure> {
         let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
         let inputs = recent_inputs::<D>(&self.log, snapshot.cursor.next, &self.skipped, &self.samples)?;

@@ -1,9 +1,4 @@
 //! The supervisor's thread, which starts one run after the other.
-//!
-//! A *run* starts with a recovery, and ends with a failure or a stop. *Decisions* are stored in a note of the
-//! log, and say, for example, which failed inputs every replica *skips*. A skip is *tentative* until a leader
-//! knows that the standbys have it. `RunError::Replan` ends a run without a failure, so that the next one
-//! starts at once. `gate.interrupt_callers` fails the calls that still wait for a reply.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,15 +38,14 @@ fn run_until_stopped<D: Declaration>(shared: &Arc<Shared<D>>, streams: &Streams)
     let mut backoff = RETRY_BACKOFF;
     loop {
         let (attempt, decisions) = begin_attempt(shared, streams);
-        // `begin_attempt` may have stored new decisions, such as inputs to skip, even if it then failed. So
-        // replicate them in either case.
+        // `begin_attempt` may have stored new decisions even if it then failed, so replicate them in either
+        // case.
         if !replicate_decisions(shared, streams) {
             shared.gate.interrupt_callers(&"the service stopped");
             return;
         }
         let ended = recover_and_run(shared, streams, decisions, &mut backoff);
-        // The run may have ended in the middle of its recovery. So tell `isolation`, which tracks crashes of
-        // the process, that the recovery is over.
+        // The run may have ended in the middle of its recovery.
         shared.signals.with_isolation(|isolation| isolation.end_recovery());
         if after_run(shared, streams, ended, &attempt, &mut backoff) == Next::Stop {
             return;
@@ -68,9 +62,8 @@ fn recover_and_run<D: Declaration>(
     backoff: &mut Backoff,
 ) -> Result<(), RunError> {
     let decisions = decisions?;
-    // No run may start with a tentative skip, which is a skip of an input that a new leader could still undo.
-    // `settle_skip` has waited for such skips. But a stop may have ended that wait, or a new skip may have
-    // arrived since. `Replan` makes the caller start over.
+    // No run may start with a tentative skip. `settle_skip` has waited for such skips. But a stop may have
+    // ended that wait, or a new skip may have arrived since. `Replan` makes the caller start over.
     if decisions.is_tentative {
         return Err(RunError::Replan);
     }
@@ -126,8 +119,6 @@ fn begin_attempt<D: Declaration>(
 ) -> (Attempt, Result<Decisions, Failure>) {
     begin_recovery(shared);
     let settled = settle_skip(shared, &streams.log);
-    // The run will check whether this build fits the stored data. Record what that check depends on: the
-    // replica's role, and the versions of the stored manifest and snapshots.
     let build_check_inputs = BuildCheckInputs::now(shared, streams);
     let stored = Decisions::load(&streams.log);
     let with_forced_skips = match (&stored, settled) {
@@ -141,9 +132,9 @@ fn begin_attempt<D: Declaration>(
     (Attempt { build_check_inputs, decisions: now_stored }, with_forced_skips)
 }
 
-/// Waits while the last decision to skip an input is [tentative](Decisions::is_tentative), which means that a
-/// new leader could still undo it. A leader confirms the skip itself. A standby waits until its leader has
-/// confirmed or undone the skip. Returns early if the service is told to stop.
+/// Waits while the last decision to skip an input is [tentative](Decisions::is_tentative). A leader confirms
+/// the skip itself. A standby waits until its leader has confirmed or undone the skip. Returns early if the
+/// service is told to stop.
 fn settle_skip<D: Declaration>(shared: &Shared<D>, log: &Stream) -> Result<(), Failure> {
     loop {
         // Read the role before the decisions. Otherwise, a replica that begins to lead in between could
@@ -181,15 +172,14 @@ fn confirm_skip<D: Declaration>(
     decisions.save(log)
 }
 
-/// On a leader, waits until the standbys have its `Decisions`, such as which inputs to skip. Returns false if
-/// the service is told to stop first.
+/// On a leader, waits until the standbys have its `Decisions`. Returns false if the service is told to stop
+/// first.
 fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) -> bool {
     // A standby needn't wait here. If it begins to lead later, it waits before it goes live.
     if !shared.signals.leads.get() {
         return true;
     }
-    // A leader must wait now, because it runs effects and writes outputs even during its replay. The
-    // decisions are stored in a note, so wait for the notes.
+    // A leader must wait now, because it runs effects and writes outputs even during its replay.
     let has_unreplicated_notes = lock(&shared.current).has_unreplicated_notes;
     if has_unreplicated_notes { shared.wait_for_note_replication(&streams.log) } else { true }
 }
@@ -218,26 +208,21 @@ fn run_to_end<D: Declaration>(
             return run.stop(stop);
         }
         run.note_effect_stalls();
-        // If a stuck effect holds up the recovery, the work is split. This run becomes a *side run*, which
-        // only runs the effects. A new *main run* answers the calls and writes the outputs.
         if let Some(effects) = run.become_side_run_if_stuck() {
             run = start_main_run(shared, streams, run, effects);
             // If the main run couldn't start, `run` is the side run, marked as failed. A side run writes no
             // outputs, so `take_turn` below must not make it live. Go back to the check for a failure.
             continue;
         }
-        // Once the effects have caught up, one ordinary run replaces the main run and the side run.
         if run.has_side_run_caught_up() {
             return run.end_for_ordinary_run();
         }
-        // Do the leader's periodic work if the run is live, and otherwise the next step of catching up.
         let sleep = run.take_turn(backoff);
         shared.signals.supervisor.wait(sleep);
     }
 }
 
-/// Starts a main run, which answers the calls and does all other work, while `side_run` only runs the
-/// `effects`. This is needed when a stuck effect holds up the recovery of `side_run`.
+/// Starts a main run beside `side_run`, which keeps the `effects`.
 ///
 /// Returns the main run, which then owns `side_run`. If the main run can't start, this returns `side_run`
 /// itself, marked as failed.

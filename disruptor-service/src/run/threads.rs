@@ -1,5 +1,4 @@
-//! Ends the threads of a run. A *run* lasts from a service's recovery until it fails or stops. Its `Ports`
-//! are the flags and queues that these threads share.
+//! Ends the threads of a run.
 
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -28,7 +27,6 @@ impl Threads {
     /// Stops all threads of a run. The stages get `timeout` to finish the events in the ring.
     pub(super) fn stop(self, handle: &RunHandle, timeout: Duration) {
         let ports = &handle.ports;
-        // End the threads' waiting loops.
         ports.is_stopping.set(true);
         handle.ask_feeder(|requests| requests.stop = true);
         (self.stop_stages)(timeout);

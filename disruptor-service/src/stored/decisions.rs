@@ -1,8 +1,5 @@
 //! The operator's decisions. Every replay and every replica must follow these decisions, so they are stored
 //! in a note of the log, which is replicated.
-//!
-//! A decision either *skips* an input, a timer or an effect that has failed, or *accepts* a divergence. The
-//! leader writes hashes of its results to the log, and a divergence is a mismatch with those hashes.
 
 use std::collections::BTreeMap;
 
@@ -18,6 +15,8 @@ use crate::base::skip::Skip;
 pub(crate) const NOTE: &str = "decisions";
 const FORMAT: u32 = 1;
 
+/// What lets later runs get past a failure. A decision either skips an input, a timer or an effect, or
+/// accepts a divergence.
 #[derive(Clone, Debug, Default, Eq, Serialize, Deserialize)]
 pub(crate) struct Decisions {
     format: u32,
@@ -49,19 +48,17 @@ impl PartialEq for Decisions {
     }
 }
 
-/// Returns where the log ended when a divergence (a mismatch with the leader's hashes) was last accepted.
-/// Returns `None` if none was accepted, or if a release up to dd7a798a recorded the acceptance.
+/// Returns where the log ended when a divergence was last accepted. Returns `None` if none was accepted, or
+/// if a release up to dd7a798a recorded the acceptance.
 #[doc(hidden)]
 pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
     let decisions = Decisions::load(log)?;
-    // `unifies_outputs` says that the acceptance makes all replicas copy the outputs of one replica. Earlier
-    // releases didn't do that, so their acceptances don't count.
+    // Earlier releases didn't make all replicas copy the outputs of one, so their acceptances don't count.
     Ok(if decisions.unifies_outputs { Some(decisions.accepted_below) } else { None })
 }
 
 impl Decisions {
-    /// Reads the decisions from their note, a named value that is stored with the log. If the note doesn't
-    /// exist, there are no decisions yet.
+    /// If the note doesn't exist, there are no decisions yet.
     pub(crate) fn load(log: &impl Source) -> Result<Self, Failure> {
         let Some(note) = log.note(NOTE).map_err(Failure::storage)? else {
             // Set `format` as `save` does. Callers detect a new decision by comparing two results of `load`,
@@ -116,7 +113,6 @@ impl Decisions {
         // A skip names its stage by the id, which a rename doesn't change.
         let stage = failure.stage.as_deref().map(|name| stage_id(manifest, name));
         self.skips.push(Skip { sequence, kind: failure.kind, stage, reason: failure.reason.clone() });
-        // The skip is tentative until it is replicated, because a new leader may still undo it.
         self.is_tentative = true;
     }
 

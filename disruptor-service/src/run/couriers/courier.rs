@@ -1,10 +1,4 @@
 //! The sender's leader has a thread for each channel, which brings one batch at a time to the receiver.
-//!
-//! That thread is the channel's *courier*, and the *target* is the receiving service's name. The receiver's
-//! *position* identifies the messages that it has applied, by their count, last time and hash. The position
-//! *fits* the sender's outbox if it is the outbox's start, or the end of one of its messages. If it doesn't
-//! fit, one side has lost messages, as after a restore. The channel then *halts* until an operator resumes
-//! it.
 
 use std::io;
 use std::sync::Arc;
@@ -32,11 +26,10 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
 
-/// Starts a courier for each channel in use: a thread that delivers the channel's messages. Call this once
-/// the run is live. Nobody joins these threads, because a receiver may take long to answer them.
+/// Starts a courier for each channel in use. Call this once the run is live. Nobody joins these threads,
+/// because a receiver may take long to answer them.
 pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>) -> io::Result<()> {
     let outboxes = lock(&ports.channels.outboxes);
-    // A channel is in use if this build declares its target, or if messages of an earlier build still wait.
     for (target, _) in outboxes.iter().filter(|(name, outbox)| ports.channels.is_in_use(name, outbox)) {
         let thread = thread::Builder::new().name(format!("{}/to-{target}", D::NAME));
         let shared = Arc::clone(shared);
@@ -50,7 +43,6 @@ pub(crate) fn start<D: Declaration>(shared: &Arc<Shared<D>>, ports: &Arc<Ports>)
 /// Lets a halted channel continue with the messages that the receiver hasn't applied.
 pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result<(), Error> {
     let rejected = |reason| Error::Rejected { reason };
-    // `Writer::new` fails unless this replica leads and has replayed its log. Only its `ports` are needed.
     let ports = Writer::new(shared)?.ports;
     let names: Vec<_> = lock(&ports.channels.outboxes).keys().cloned().collect();
     let Some(target) = names.iter().find(|name| is_same_name(name, target)) else {
@@ -58,7 +50,6 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
     };
     let courier = Courier { shared, ports: &ports, target };
     let old_position = courier.confirm_leads_and_ask_position().map_err(rejected)?;
-    // A channel has halted only if the receiver's position doesn't fit the outbox.
     let fits_outbox = courier.check_fit(old_position).is_ok();
     if fits_outbox {
         return Err(rejected(format!("the channel to `{target}` hasn't halted")));
@@ -77,12 +68,12 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
         to = new_position.message_count,
         "resuming the channel"
     );
-    // Clear the halt, and wake the channel's own thread, which then continues to deliver.
     courier.note_delivery(new_position);
     ports.channels.changed.notify(usize::MAX);
     Ok(())
 }
 
+/// Carries the messages of one channel from the sender's leader to the receiver's.
 struct Courier<'a, D: Declaration> {
     shared: &'a Shared<D>,
     ports: &'a Ports,
@@ -165,7 +156,6 @@ impl<D: Declaration> Courier<'_, D> {
         self.confirm_leads_and_ask_position()
     }
 
-    /// Describes why the channel has halted, and what a resume would do.
     fn describe_halt(&self, mismatch: Mismatch, receiver_position: Position) -> String {
         // A resume skips the messages at the outbox's start that the receiver has applied already.
         let already_applied = self.with_outbox(|outbox| {
@@ -201,7 +191,6 @@ impl<D: Declaration> Courier<'_, D> {
 
     /// Returns the receiver's position, after both ends have proved by a commit that they still lead.
     fn confirm_leads_and_ask_position(&self) -> Answer {
-        // The receiver answers `Confirm` only after a commit in its own log.
         let position = self.ask(Action::Confirm)?;
         let confirmed = Writer::new(self.shared).and_then(|writer| writer.confirm_lead());
         confirmed.map_err(|error| format!("the sender can't confirm that it leads: {error}"))?;
@@ -216,7 +205,6 @@ impl<D: Declaration> Courier<'_, D> {
         let request = Request { sender: route.sender.as_str(), action };
         let response = route.deliver(self.target, &encode(&request))?;
         match postcard::from_bytes::<Answer>(&response) {
-            // The answer has the receiver's position, or its reason for refusing.
             Ok(answer) => answer,
             Err(_) => {
                 Err("the receiver's answer is unreadable; run the same build on all servers".to_owned())
@@ -228,13 +216,12 @@ impl<D: Declaration> Courier<'_, D> {
         read(&lock(&self.ports.channels.outboxes)[self.target])
     }
 
-    /// Fails unless the receiver's position is a place in this channel's outbox, from which delivery can
-    /// continue.
+    /// Fails unless the receiver's position is the start of this channel's outbox, or the end of one of its
+    /// messages.
     fn check_fit(&self, receiver_position: Position) -> Result<(), Mismatch> {
         self.with_outbox(|outbox| outbox.count_received(receiver_position)).map(drop)
     }
 
-    /// Reads or changes what is known about this channel's delivery: the confirmed messages, and any problem.
     fn with_progress<T>(&self, change: impl FnOnce(&mut Progress) -> T) -> T {
         change(lock(&self.ports.channels.progress).entry(self.target.to_owned()).or_default())
     }

@@ -1,7 +1,4 @@
-//! The receiving end of a channel. A *courier* is the sending service's thread for one channel. It sends
-//! requests with messages, and the receiving service's leader writes these messages to its log.
-//!
-//! A backup can *hold* a service's channels, which keeps their entries out of the log for a moment.
+//! The receiving end of a channel: logs the messages that couriers bring, and pauses that for a backup.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -115,7 +112,6 @@ impl<'a, D: Declaration> Writer<'a, D> {
                     |input: &[u8]| readers.as_ref().map_or(Ok(()), |it| it.admit_message(input));
                 batch.entries::<D>(sender, position, self.max_input_bytes, is_readable)?
             }
-            // The commit of an entry that changes nothing proves that this replica still leads.
             Action::Confirm => vec![Entry::Channel(ChannelEntry::NOTHING)],
             Action::Resume { from, to } => vec![Entry::Channel(ChannelEntry::Resume { sender, from, to })],
         };
@@ -184,15 +180,13 @@ impl<'a, D: Declaration> Writer<'a, D> {
 /// depend on is older still, and so is copied too.
 pub(crate) fn hold_channels<D: Declaration>(shared: &Shared<D>, log: &Stream) {
     shared.gate.hold_channels(Instant::now() + MAX_HOLD);
-    // Wait until the entries that are already in the log are processed, but for at most half of the hold.
     let end = log.next_sequence();
     shared.wait_until(Instant::now() + MAX_HOLD / 2, || shared.gate.processed() >= end);
 }
 
-/// Returns true if no log entry in `range` concerns a channel. A backup pauses the channels with
-/// `hold_channels`, but that pause can expire early. So the backup checks the log afterwards.
+/// Returns true if no log entry in `range` concerns a channel. A hold can expire early, so a backup checks
+/// the log afterwards.
 pub(crate) fn has_no_channel_entry(log: &impl Source, range: Range<Sequence>) -> Result<bool, Failure> {
-    // The search stops at the first entry of a channel, or else at the end of the range.
     let is_past_range = |sequence: Sequence| sequence >= range.end;
     let stopped_at =
         log.find(range.start, |sequence, entry| is_past_range(sequence) || entry.concerns_channel())?;

@@ -1,7 +1,4 @@
 //! The leader's work for the channels on which it sends: it logs their deliveries, and limits their backlogs.
-//!
-//! A *delivery* is an entry which says how many messages a receiver has confirmed. Applying it removes those
-//! messages from the outbox. The `Gate` admits calls and other entries to the service's log.
 
 use std::time::{Duration, Instant};
 
@@ -58,7 +55,6 @@ impl DeliveryWriter {
         }
         self.in_flight = gate.append_for_channel(&entries, Instant::now()).ok();
         self.written_at = Some(Instant::now());
-        // The receipt is that of the last entry.
         self.in_flight.as_ref().map(|receipt| receipt.sequence() + 1)
     }
 }

@@ -1,7 +1,7 @@
 //! Helpers for the entries that a service's leader logs by itself, such as ticks and the ends of sessions.
 //!
-//! The service's supervisor thread writes these entries through the *gate*, which admits entries to the log.
-//! It then sleeps until it is woken, or until the next attempt is due.
+//! The supervisor writes these entries through the gate. It then sleeps until it is woken, or until the next
+//! attempt is due.
 
 use std::time::Duration;
 

@@ -1,11 +1,6 @@
 //! The entries that the leader writes for its own stages: ticks, scheduled calls and follow-up calls.
 //!
-//! A *tick* is an entry with a time, which fires the *plain* timers that are due by then. A *scheduled call*
-//! is a timer with an input, which is logged as a call when it is due. A *follow-up call* is one that an
-//! effect makes to its own service, and it waits in the effect's outbox until it is committed.
-//!
-//! The supervisor's thread writes all of these through the `gate`, which admits entries to the log. A *batch*
-//! here is the calls that are written together. Times of type `u64` are nanoseconds since 1970.
+//! Times of type `u64` are nanoseconds since 1970.
 
 use std::time::{Duration, Instant};
 
@@ -41,8 +36,8 @@ pub(crate) struct OwnCalls {
     open_question: Option<Question>,
     /// The number of scheduled calls that were last written together.
     last_batch_size: usize,
-    /// How many calls had been void before that batch. A scheduled call is *void* if it was logged, but
-    /// didn't count, because an earlier call of its batch had cancelled it or set an earlier timer.
+    /// How many calls had been void before that batch. A scheduled call is void if it was logged, but didn't
+    /// count, because an earlier call of its batch had cancelled it or set an earlier timer.
     void_calls_before_last_batch: i64,
     /// For each effect.
     follow_ups: Vec<FollowUps>,
@@ -139,7 +134,6 @@ impl OwnCalls {
         let ports = &leading.handle.ports;
         let now = leading.log.steady_clock().now();
         let latest_wake_up = now.saturating_add(duration_nanos(max_sleep));
-        // From now on, a timer that is set for earlier than `latest_wake_up` wakes the supervisor.
         ports.announce_sleep_until(latest_wake_up);
         // An entry that the stages haven't processed yet can still set or cancel a timer. Read `changes`
         // before `due`, so that `due` is up to date if `changes.are_in_flight` is false.
@@ -148,8 +142,8 @@ impl OwnCalls {
         match due.firing(now) {
             None => Ok(Duration::from_nanos(due.of_any_kind() - now).min(max_sleep)),
             Some(Firing::Tick(at)) => {
-                // A tick fires the plain timers, which are those without a call. `due.plain` stays due until
-                // the stages have processed the tick, so don't write a second tick meanwhile.
+                // `due.plain` stays due until the stages have processed the tick, so don't write a second
+                // tick meanwhile.
                 let is_tick_in_flight = changes.are_in_flight && self.last_tick_reaches(due.plain);
                 if !is_tick_in_flight {
                     self.write_tick(leading, at);
@@ -160,7 +154,6 @@ impl OwnCalls {
         }
     }
 
-    /// Writes a tick with this time, and remembers it if the log has accepted it.
     fn write_tick<D: Declaration>(&mut self, leading: &Leading<'_, D>, at: u64) {
         let appended = leading.gate.append_at(Entry::Tick, Some(time(at)));
         self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
@@ -185,7 +178,6 @@ impl OwnCalls {
         }
         // On `None`, sleep. The workers wake the supervisor when they have listed their due calls.
         let Some(calls) = self.take_due_calls(leading, now, changes.end) else { return Ok(max_sleep) };
-        // This fails with `Busy` if another entry that can change a state was written from `changes.end` on.
         match leading.gate.append_scheduled(&calls, changes.end, first_due) {
             Ok(()) => Ok(changes.wake_when_processed(leading, max_sleep)),
             Err(error) => retry_after(error, max_sleep),
@@ -215,8 +207,8 @@ impl OwnCalls {
         None
     }
 
-    /// Returns the open question to the workers ("which scheduled calls are due?"), unless it is outdated.
-    /// `end` is the sequence after the last entry that can change a state.
+    /// Returns the open question to the workers, unless it is outdated. `end` is the sequence after the last
+    /// entry that can change a state.
     fn pending_question<D: Declaration>(&self, leading: &Leading<'_, D>, end: Sequence) -> Option<Question> {
         let question = self.open_question?;
         let has_new_entries = question.end != end;
@@ -237,7 +229,6 @@ impl OwnCalls {
         question: Question,
     ) -> Option<Vec<OwnCall>> {
         let ports = &leading.handle.ports;
-        // `void_calls` counts the scheduled calls that were logged but didn't run.
         let void_calls = ports.void_calls.get();
         let wanted_calls = self.next_batch_size(void_calls);
         // Each call may need a tick.
@@ -245,15 +236,12 @@ impl OwnCalls {
         let max_calls = wanted_calls.min(batch_limit);
         let calls = ports.take_due_calls(question.due_by, question.end, max_calls)?;
         self.open_question = None;
-        // `next_batch_size` reads these two fields.
         self.last_batch_size = calls.len();
         self.void_calls_before_last_batch = void_calls;
         Some(calls)
     }
 
     /// Returns how many scheduled calls may be written together: normally twice as many as last time.
-    ///
-    /// A call is *void* if it was logged but didn't run, as when an earlier call of its batch cancelled it.
     fn next_batch_size(&self, void_calls_so_far: i64) -> usize {
         let last_batch_had_void_call = void_calls_so_far > self.void_calls_before_last_batch;
         if last_batch_had_void_call {
@@ -317,7 +305,6 @@ impl FollowUps {
         }
     }
 
-    /// Appends these calls to the log, as the batch in flight.
     fn append<D: Declaration>(
         &mut self,
         leading: &Leading<'_, D>,
@@ -358,7 +345,7 @@ fn remove_logged_and_copy_next_batch<D: Declaration>(
 /// committed.
 fn remove_logged_calls(outbox: &mut Outbox, committed_calls: usize) {
     // An effect can run again for the same entry, and then repeats its calls. The outbox is sorted by
-    // `cause` (that entry, plus an index), so the calls up to `last_logged_cause` are the duplicates.
+    // `cause`, so the calls up to `last_logged_cause` are the duplicates.
     let duplicate_calls = match outbox.last_logged_cause {
         Some(last_logged) => outbox.calls.partition_point(|call| call.cause <= last_logged),
         None => 0,
@@ -368,7 +355,6 @@ fn remove_logged_calls(outbox: &mut Outbox, committed_calls: usize) {
     outbox.calls.drain(..logged_calls);
 }
 
-/// Turns an effect's follow-up calls into entries of the log, with the current time.
 fn follow_up_entries<D: Declaration>(
     leading: &Leading<'_, D>,
     port: &EffectPort,

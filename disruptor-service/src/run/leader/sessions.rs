@@ -1,8 +1,4 @@
 //! The entries that the leader writes for sessions: their ends, and what their clients have received.
-//!
-//! The *supervisor* is the thread that manages the running service. It calls `SessionWriter::write` once in
-//! each *round* of its loop. A session expires when its client has been disconnected for the *grace period*.
-//! An *acknowledgement* says how many of a session's messages the client has received.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -55,8 +51,7 @@ impl SessionWriter {
         self.close_due(leading, nanos(now), max_sleep)
     }
 
-    /// Extends the grace periods by any time in which no client could connect. A grace period is the time
-    /// that a disconnected client has to reconnect.
+    /// Extends the grace periods by any time in which no client could connect.
     fn extend_grace_periods_if_paused(&mut self, ports: &Ports, now: u64) {
         let last_round = self.last_round_at.unwrap_or(now);
         self.last_round_at = Some(now);
@@ -64,7 +59,6 @@ impl SessionWriter {
         let elapsed = now.wrapping_sub(last_round).cast_signed();
         // The supervisor calls this often. A long or negative `elapsed` therefore means an interruption.
         let was_frozen_or_clock_set = !(0..MAX_PAUSE_NANOS).contains(&elapsed);
-        // `are_grace_periods_paused` is set once the server accepts no more connections.
         if was_frozen_or_clock_set || ports.signals.are_grace_periods_paused.get() {
             lock(&ports.sessions).postpone_grace_periods(elapsed);
         }
@@ -83,7 +77,6 @@ impl SessionWriter {
                 }
             }
             if gate.append(Entry::Received(&self.unlogged_acks)).is_err() {
-                // Keep `unlogged_acks` for the next attempt.
                 return;
             }
             self.unlogged_acks.clear();
@@ -138,7 +131,6 @@ fn wake_when_processed<D: Declaration>(
     leading.wake_after(after_entry, max_sleep)
 }
 
-/// Returns the time until the next session must close, but at most `max_sleep`.
 fn time_to_next_deadline(ports: &Ports, now: u64, max_sleep: Duration) -> Duration {
     let Some(deadline) = lock(&ports.sessions).next_deadline() else { return max_sleep };
     Duration::from_nanos(deadline.saturating_sub(now)).min(max_sleep)

@@ -8,13 +8,6 @@
 //! 2. The manifest is stored and replicated, because the next entries depend on it.
 //! 3. The service's own entries may enter the log, so that overdue timers come before the first call.
 //! 4. The gate accepts calls.
-//!
-//! A *run* lasts from a recovery to a failure or a stop, and is *live* once this replica leads and has
-//! replayed its log. Its *plan* is the manifest that it runs under, and is kept in its `Watch`.
-//! `RunError::Replan` makes the supervisor start another run, with a new plan. A run's *ports* are the data
-//! that its stages share with the service's threads. The *gate* admits entries to the log, and isn't one of
-//! the ring's gates. The *collector* is the built-in stage that releases replies and outputs. A *marker* is
-//! an empty slot of the ring, which makes the stages run.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -44,8 +37,7 @@ impl<D: Declaration> Run<D> {
         self.follow_builds()?;
         self.renew_target();
         if self.shared.gate.processed() < self.target.end {
-            // `renew_target` has asked for a wake-up at `target.end`, but the stage that sends the wake-up
-            // may be idle. A marker (an empty slot) makes that stage run, even if no further entry arrives.
+            // The collector, which sends the wake-up at `target.end`, may be idle. A marker makes it run.
             self.handle.send_marker();
             return Ok(POLL_INTERVAL);
         }
@@ -93,8 +85,7 @@ impl<D: Declaration> Run<D> {
         self.handle.ports.wake_at_sequence.set(self.target.end);
     }
 
-    /// Ends the replay: cancels the wake-up that `renew_target` has arranged, and tells the service's
-    /// `Isolation`, if it has one, that the recovery is over.
+    /// Cancels the wake-up at `target.end`, and tells the service's `Isolation` that the recovery is over.
     fn end_replay(&self) {
         let ports = &self.handle.ports;
         ports.cancel_wake_at_sequence();
@@ -154,8 +145,8 @@ impl<D: Declaration> Run<D> {
         self.record_manifest(end)?;
         self.allow_own_entries();
         self.save_new_states();
-        // The log may end with entries that aren't calls. A marker (an empty slot) makes the effects run, so
-        // that their positions move past those entries.
+        // The log may end with entries that aren't calls. A marker makes the effects run, so that their
+        // positions move past those entries.
         self.handle.send_marker();
         self.write_first_entries()?;
         self.start_sessions_and_channels()?;
@@ -179,10 +170,8 @@ impl<D: Declaration> Run<D> {
         assert!(!was_live, "a run goes live once");
     }
 
-    /// Begins the leader's work for the sessions, and starts to deliver the messages of the channels.
     fn start_sessions_and_channels(&mut self) -> Result<(), Failure> {
         let ports = &self.handle.ports;
-        // Each open session gets a whole grace period to reconnect.
         lock(&ports.sessions).lead(nanos(SystemTime::now()), self.shared.config.grace_nanos());
         // If a channel is full, even the first call must be refused. So apply `max_backlog` here. Despite its
         // name, the method has nothing to write yet.

@@ -1,9 +1,4 @@
 //! The live leader's periodic work: snapshots, checkpoints, and its own entries.
-//!
-//! A *run* lasts from a recovery to a failure or a stop. The service's supervisor thread calls `lead` in a
-//! loop, and each call is a *turn*. A *marker* is a slot that passes through the ring without an entry in the
-//! log. A *checkpoint* logs the hashes by which replicas detect a divergence, and stores the positions of the
-//! effects.
 
 use std::time::Duration;
 
@@ -34,8 +29,8 @@ impl<D: Declaration> Run<D> {
     pub(super) fn lead(&mut self, backoff: &mut Backoff) -> Result<Duration, Failure> {
         let has_lost_entry = self.shared.gate.start_timeouts_and_check_for_loss();
         if has_lost_entry {
-            // A caller may be waiting for an entry that a disk failure has lost. Send an empty slot through
-            // the ring, so that the stage that answers callers runs, and fails that caller.
+            // A caller may be waiting for an entry that a disk failure has lost. A marker makes the collector
+            // run, and fail that caller.
             self.handle.send_marker();
         }
         if lock(&self.shared.voters).has_news {
@@ -52,7 +47,6 @@ impl<D: Declaration> Run<D> {
         let max_backlog = self.shared.config.max_backlog;
         self.deliveries.write_and_limit_backlog(&self.shared.gate, &self.handle.ports, max_backlog);
         let leading = Leading::new(&self.shared, &self.handle, &self.log);
-        // Both writers return how long to sleep, which is at most the duration that they are given.
         let max_sleep = self.own_calls.write(&leading, POLL_INTERVAL)?;
         self.sessions.write(&leading, max_sleep)
     }
@@ -61,13 +55,11 @@ impl<D: Declaration> Run<D> {
     fn request_snapshot(&mut self) {
         let shared = &self.shared;
         let ports = &self.handle.ports;
-        // Forget the last request once it has passed through the ring, or is lost.
         if let Some(receipt) = &self.snapshot_request_in_flight
             && !shared.gate.is_in_flight(receipt)
         {
             self.snapshot_request_in_flight = None;
         }
-        // Cancel any wake-up that an earlier call of this function has set.
         ports.wake_at_calls_and_ticks.set(i64::MAX);
         let is_in_progress = self.snapshot_request_in_flight.is_some() || ports.is_snapshotting.get();
         if is_in_progress {
@@ -78,7 +70,6 @@ impl<D: Declaration> Run<D> {
         if is_wanted {
             self.log_snapshot_request(calls_and_ticks);
         } else {
-            // Ask to be woken once `calls_and_ticks` is high enough for the next snapshot.
             ports.wake_at_calls_and_ticks.set(self.snapshot_due_at_count());
         }
     }
@@ -142,14 +133,12 @@ impl<D: Declaration> Run<D> {
         has_interval_passed || is_first_snapshot_due
     }
 
-    /// Whether there is no stored snapshot, or the newest one is at least `age` old.
     fn lacks_snapshot_within(&self, age: Duration) -> bool {
         let Some(newest) = lock(&self.shared.current).status.snapshot else { return true };
         newest.time.elapsed().is_ok_and(|elapsed| elapsed >= age)
     }
 
-    /// Asks the collector, the stage that hashes the calls' results, to log any new hashes. Also syncs the
-    /// positions of the effects.
+    /// Asks the collector to log any new hashes, and syncs the positions of the effects.
     fn make_checkpoint(&mut self) -> Result<(), Failure> {
         let ports = &self.handle.ports;
         let calls_and_ticks = ports.calls_and_ticks.get();
@@ -158,7 +147,7 @@ impl<D: Declaration> Run<D> {
         // because the log had no room, make the collector try again.
         if has_new_work || ports.must_log_all_hashes.get() {
             ports.must_log_all_hashes.set(true);
-            // A marker, which is an empty slot, makes the collector run even if no further entry arrives.
+            // The collector must run even if no further entry arrives.
             self.handle.send_marker();
         }
         self.last_checkpoint = Mark::now(calls_and_ticks);

@@ -1,9 +1,5 @@
 //! What the supervisor does for one run, between its start and its end.
 //!
-//! A *run* lasts from a recovery to a failure or a stop. It is *live* once this replica leads and has
-//! replayed its log. Its *ports* are the data that its stages share with the service's threads. A *follow-up
-//! call* is a call that an effect makes to its own service.
-//!
 //! | module | contents |
 //! |---|---|
 //! | `builds` | records the voters' builds |
@@ -57,6 +53,7 @@ pub(super) struct Holds {
     pub(super) outputs: outputs::Hold,
 }
 
+/// One start of the service's ring, stages and threads. A run lasts from a recovery to a failure or a stop.
 pub(super) struct Run<D: Declaration> {
     preconditions: Preconditions,
     target: Target,
@@ -193,8 +190,6 @@ impl<D: Declaration> Run<D> {
     /// the outputs, or a stopped ring.
     fn record_failures(&self) {
         let ports = &self.handle.ports;
-        // If an effect was stuck, a second run (`side_run`) runs the effects for this run. Its failure fails
-        // this run too.
         if let Some(side_run) = &self.side_run
             && side_run.has_failed()
         {
@@ -254,9 +249,6 @@ impl<D: Declaration> Run<D> {
     }
 
     /// Waits until `is_done` returns true, the deadline passes or the run fails.
-    ///
-    /// With `FollowUps::Write`, this keeps logging the follow-up calls, which effects make to their own
-    /// service. Effects and snapshots wait until those calls are logged.
     fn wait(&mut self, deadline: Option<Instant>, follow_ups: FollowUps, is_done: &dyn Fn() -> bool) {
         let is_past_deadline = || deadline.is_some_and(|deadline| Instant::now() >= deadline);
         loop {
@@ -270,7 +262,6 @@ impl<D: Declaration> Run<D> {
                 self.fail(failure);
             }
             self.shared.wait_until(Instant::now() + STOP_POLL_INTERVAL, is_done);
-            // Keep track of how long each effect has made no progress, so that a stuck one is noticed.
             self.note_effect_stalls();
         }
     }

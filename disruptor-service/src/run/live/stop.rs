@@ -1,9 +1,4 @@
 //! Ends a run.
-//!
-//! A *run* lasts from a recovery to a failure or a stop. It is *live* once this replica leads and has
-//! replayed its log. A *follow-up call* is a call that an effect makes to its own service, and `FollowUps`
-//! says whether a wait keeps logging such calls. A *marker* is a slot that passes through the ring without an
-//! entry in the log. The collector logs *hashes*, by which replicas detect a divergence.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -95,8 +90,8 @@ impl<D: Declaration> Run<D> {
         let are_stages_done = || gate.processed() >= end;
         self.wait(deadline, FollowUps::Write, &|| are_stages_done() || watchdog.is_stuck());
 
-        // If the last entries aren't calls, an effect's position may stop short of `end`. Send a marker, an
-        // empty slot, through the ring. It moves the effects' positions past those entries.
+        // If the last entries aren't calls, an effect's position may stop short of `end`. A marker moves it
+        // past those entries.
         self.handle.send_marker();
         let are_effects_done = || is_all_handled(gate, ports, end);
         self.wait(deadline, FollowUps::Write, &|| are_effects_done() || watchdog.is_stuck());
@@ -112,8 +107,7 @@ impl<D: Declaration> Run<D> {
             Some(stop_deadline) => stop_deadline.min(drain_deadline),
             None => drain_deadline,
         };
-        // `changes_end` is the sequence after the last entry that can change a state. It is read at each
-        // check, because the wait logs further follow-up calls.
+        // `changes_end` is read at each check, because the wait logs further follow-up calls.
         let is_done = || is_all_handled(gate, ports, gate.changes_end());
         self.wait(Some(earlier_deadline), FollowUps::Write, &is_done);
     }
@@ -131,16 +125,14 @@ impl<D: Declaration> Run<D> {
     fn write_snapshot_and_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
         // This only sets a flag for the collector. `wait_for_hashes` makes the collector run.
         self.ask_for_new_hashes(ports);
-        // An earlier snapshot may still be replaying the log to compute its states. Wait for that replay, and
-        // extend the deadline by the time spent.
         let replay_time = self.wait_for_snapshot_replay(ports);
         let deadline = deadline.and_then(|deadline| deadline.checked_add(replay_time));
         self.write_last_snapshot(ports, deadline);
         self.wait_for_hashes(ports, deadline);
     }
 
-    /// Asks the collector stage to log its pending hashes, if there were calls or ticks since
-    /// `make_checkpoint` last ran. Never withdraws an earlier request.
+    /// Asks the collector to log its pending hashes, if there were calls or ticks since `make_checkpoint`
+    /// last ran. Never withdraws an earlier request.
     fn ask_for_new_hashes(&self, ports: &Ports) {
         let has_new_work = ports.calls_and_ticks.get() > self.last_checkpoint.calls_and_ticks;
         ports.must_log_all_hashes.set(has_new_work || ports.must_log_all_hashes.get());
@@ -166,8 +158,8 @@ impl<D: Declaration> Run<D> {
 
     /// Waits until the collector has logged the hashes that it was asked for.
     fn wait_for_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
-        // The collector runs only when a slot reaches it, so send a marker, which is an empty slot. The
-        // collector clears `must_log_all_hashes` once it has logged them.
+        // The collector runs only when a slot reaches it, and clears `must_log_all_hashes` once it has logged
+        // the hashes.
         self.handle.send_marker();
         // A full disk takes no hashes. The record of the last answers stands in for them.
         let log = self.log.clone();
@@ -179,8 +171,7 @@ impl<D: Declaration> Run<D> {
     /// Stops the run's threads, saves what its effects have done, and keeps its last status. Returns the
     /// error if the run has failed.
     pub(super) fn end(self) -> Result<(), RunError> {
-        // `side_run`, if any, is an earlier run that stays alive only to run the effects. If an effect is
-        // stuck, that run can't finish, so wait for it only briefly.
+        // If an effect is stuck, the side run can't finish, so wait for it only briefly.
         let side_run_timeout = if self.has_stuck_effect() { STUCK_HALT_TIMEOUT } else { DRAIN_TIMEOUT };
         let Self { shared, handle, threads, side_run, log, mut own_calls, .. } = self;
         let ports = &handle.ports;
@@ -219,7 +210,6 @@ fn is_all_handled<R>(gate: &Gate<R>, ports: &Ports, end: Sequence) -> bool {
     gate.processed() >= end && ports.effects.iter().all(|effect| effect.position() >= end)
 }
 
-/// On the leader, stores how far each effect has got.
 fn store_effect_positions(ports: &Ports) {
     if !ports.signals.leads.get() {
         return;
@@ -230,8 +220,7 @@ fn store_effect_positions(ports: &Ports) {
     }
 }
 
-/// Logs the remaining follow-ups, which are calls that effects have made to their own service. Waits up to
-/// `FOLLOW_UP_TIMEOUT` for their commit.
+/// Logs the remaining follow-up calls, and waits up to `FOLLOW_UP_TIMEOUT` for their commit.
 ///
 /// If a follow-up doesn't reach the log, the next run repeats the effect that made it.
 fn write_last_follow_ups<D: Declaration>(own_calls: &mut OwnCalls, leading: &Leading<'_, D>, ports: &Ports) {

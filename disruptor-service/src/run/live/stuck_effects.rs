@@ -1,8 +1,4 @@
 //! Notices stuck effects, and sets their run aside as a [side run](crate::ring::side_run).
-//!
-//! A *run* is one start of the service's ring and threads. It is *live* once it leads and has replayed the
-//! log. A stuck effect fills the ring, and so can keep the replay from ending. That run then becomes the side
-//! run, which only runs the effects, and a new *main run* without effects answers the calls.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,7 +15,6 @@ use crate::run::shared::{Stall, Stop};
 const MAX_STALL_IN_RECOVERY: Duration = Duration::from_millis(500);
 
 impl<D: Declaration> Run<D> {
-    /// Updates each effect's `Stall`, which records how long the effect has had work but made no progress.
     pub(crate) fn note_effect_stalls(&mut self) {
         let ports = &self.handle.ports;
         let processed_by_collector = self.shared.gate.processed();
@@ -33,7 +28,6 @@ impl<D: Declaration> Run<D> {
             if !has_work {
                 *stall = None;
             } else if stall.is_none_or(|recorded| recorded.next != next) {
-                // The effect has just got work, or has made progress, so its wait begins now.
                 *stall = Some(Stall { next, since: Instant::now() });
             }
         }
@@ -48,13 +42,13 @@ impl<D: Declaration> Run<D> {
 
     /// Whether this run isn't live yet, and waits for a stuck effect of its own.
     fn is_recovery_held_up(&self) -> bool {
-        // If there is a `side_run`, that earlier run has all the effects, so no effect can hold this run up.
+        // A side run has all the effects, so none can hold this run up.
         let has_own_effects = self.side_run.is_none();
         !self.handle.ports.is_live.get() && has_own_effects && self.has_stuck_effect()
     }
 
-    /// If a stuck effect holds up the recovery, tries to turn this run into a side run, which only runs the
-    /// effects. On success, returns the effects' ports, with which the caller must start a new main run.
+    /// If a stuck effect holds up the recovery, tries to turn this run into a side run. On success, returns
+    /// the effects' ports, with which the caller must start a new main run.
     pub(crate) fn become_side_run_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
         if !self.is_recovery_held_up() {
             return None;
@@ -64,14 +58,13 @@ impl<D: Declaration> Run<D> {
         // run can go live only if that sequence is the end of the log.
         let needs_new_plan = lock(&self.handle.watch).needs_new_plan(self.log.next_sequence());
         if needs_new_plan {
-            // End this run, so that the supervisor plans the recovery again.
             ports.fail(RunError::Replan);
             return None;
         }
         let has_become_side_run = ports.side_run.set_aside(|| self.shared.gate.processed());
         if !has_become_side_run {
-            // Either this is a side run already, or its collector stage, which answers the calls, is in the
-            // middle of a batch. The batch must end first, so that two runs never answer calls at once.
+            // Either this is a side run already, or its collector is in the middle of a batch. The batch must
+            // end first, so that two runs never answer calls at once.
             return None;
         }
         // Stop this run's snapshots, because the new main run stores them from now on.
@@ -110,7 +103,6 @@ impl<D: Declaration> Run<D> {
         shared.update(|current| current.status.phase = Phase::Recovering);
         shared.gate.stop_accepting_calls();
         self.finish_calls(Stop::Graceful);
-        // Answer the queries that are already queued.
         for port in &self.handle.ports.workers {
             port.query_desk.run_if_parked();
         }
