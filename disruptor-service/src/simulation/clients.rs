@@ -1,5 +1,5 @@
 //! Simulated clients. They read messages from the leader's real sessions, and compare these with the messages
-//! that the *reference replica* has sent. That replica applies every entry first, and never stops.
+//! that the reference has sent.
 //!
 //! A client's `number` is its name in the steps of a test case. Its `id` is what the service knows it by, and
 //! is new for each session.
@@ -52,7 +52,6 @@ fn receive_all(attachment: &mut Attachment, resume: &mut Resume) -> Vec<Vec<u8>>
     // One `read` passes on only a limited number of messages, so repeat it until none is left.
     let mut has_more = true;
     while has_more {
-        // `read` takes a limit on the log entries whose messages it passes on. Set no limit.
         let after_every_entry = Sequence::MAX;
         attachment.read(after_every_entry, |number, message| {
             resume.received = number + 1;

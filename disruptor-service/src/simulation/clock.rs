@@ -1,9 +1,9 @@
 //! Finds a stage that compares the log's time with the real clock.
 //!
 //! Such a stage looks deterministic while all of its deadlines are far in the future, or far in the past. So
-//! the log is replayed with its times shifted to both *sides* of the real clock: far into the past, and far
+//! the log is replayed with its times shifted to both sides of the real clock: far into the past, and far
 //! into the future. If an entry's result differs between the sides, a bisection finds the log's date at which
-//! the result *flips* from one to the other.
+//! the result flips from one to the other.
 //!
 //! A log with a date just after that gives another result as real time passes, which proves the fault. A
 //! stage that compares with a fixed date flips too, but not with real time.
@@ -77,7 +77,6 @@ struct Extremes {
 }
 
 impl Extremes {
-    /// Replays the whole log at two dates far in the past, and at two dates far in the future.
     fn of<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Self {
         let replay_at_offset = |offset: i64| replay(checks, disk, disk.log.len(), now() + offset);
         // The dates of each pair are a week apart, so that they have the same weekday and time of day.
@@ -121,10 +120,8 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
 
 impl Suspect {
     /// Returns a suspect if the result of the log's `entry` depends on whether the log is dated in the past
-    /// or in the future. That suggests that a stage reads the real clock. `extremes` has the results of
-    /// replays at two past dates and at two future dates.
+    /// or in the future. That suggests that a stage reads the real clock.
     fn find(entry: usize, extremes: &Extremes) -> Option<Self> {
-        // Each `measure` reduces a result to a number: first by its bytes, and then only by its sizes.
         for measure in MEASURES {
             let [past, other_past] = extremes.past.each_ref().map(|results| measure(&results[entry]));
             let [future, other_future] = extremes.future.each_ref().map(|results| measure(&results[entry]));
@@ -146,7 +143,6 @@ impl Suspect {
     /// Whether `results` are what the entry gives in a log that is dated in the past, rather than in the
     /// future.
     fn is_like_past(&self, results: &Results) -> bool {
-        // Reduce the results to a number. `stable` knows that number for either the past or the future.
         let measured = (self.measure)(results);
         match self.stable {
             Stable::InPast(past) => measured == past,
@@ -158,9 +154,9 @@ impl Suspect {
     /// Fails if the entry's result changes as real time passes. `replay_at` returns that result for a log
     /// that begins at the given time.
     ///
-    /// The entry has one result if the log begins before a certain time, the *flip*, and another if the log
-    /// begins later. If a stage reads the real clock, the flip moves forward with that clock. So this picks a
-    /// `start` just after the flip, and watches whether the flip overtakes `start`.
+    /// The entry's result flips when the log's start passes a certain time. If a stage reads the real clock,
+    /// the flip moves forward with that clock. So this picks a `start` just after the flip, and watches
+    /// whether the flip overtakes `start`.
     fn examine(&self, replay_at: impl Fn(i64) -> Results) -> Result<(), Found> {
         let flip_offset = self.find_flip_offset(&replay_at);
         for doublings in 0..MAX_MARGINS {
@@ -219,7 +215,6 @@ impl Suspect {
     }
 }
 
-/// Returns the fault for an entry whose results have changed with real time.
 fn real_clock_fault(sequence: usize, before: &Results, after: &Results) -> Found {
     let before = before.show();
     let after = after.show();

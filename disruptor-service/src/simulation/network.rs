@@ -1,9 +1,4 @@
 //! Runs one case on one or more services, and carries the batches of their channels.
-//!
-//! A *case* is a list of steps, such as calls, crashes and deliveries. A *batch* is the messages that a
-//! channel sends at once, and the receiver's *answer* is its position in the channel afterwards. The services
-//! are *settled* while no message is waiting. `Found` is a fault that the simulation has found, with its
-//! text.
 
 use std::any::{Any, type_name};
 use std::collections::VecDeque;
@@ -58,7 +53,6 @@ impl Services<'_> {
     pub fn states<S: State>(&self) -> Vec<S> {
         let states = Arc::new(Mutex::new(Vec::new()));
         let states_for_read = Arc::clone(&states);
-        // Each worker passes its state to `read`, which adds a clone to `states` if the state is an `S`.
         let read: ReadState = Arc::new(move |state: &dyn Any| {
             let mut states = lock(&states_for_read);
             if let Some(state) = state.downcast_ref::<S>() {
@@ -83,7 +77,6 @@ pub(super) fn interleave(random: &mut Random, instances: &[Instance], cases: Vec
     let mut cases: Vec<VecDeque<Step>> = cases.into_iter().map(|Case(steps)| steps.into()).collect();
     let mut steps = Vec::new();
     while cases.iter().any(|case| !case.is_empty()) {
-        // A random service takes up to five of its own steps.
         let index = random.number(0..instances.len() as u64) as usize;
         let count = cases[index].len().min(random.number(1..6) as usize);
         steps.push(Step::Service(instances[index].name.clone()));

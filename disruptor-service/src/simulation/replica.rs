@@ -1,8 +1,6 @@
 //! Starts simulated replicas, and compares them.
 //!
-//! All replicas apply one log in memory. The *reference* is the replica that applies each entry first, and
-//! never restarts. The others must get the same results. A `Machine` runs a replica's stages on the calling
-//! thread.
+//! All replicas apply one log in memory, and must get the same results as the reference.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -251,9 +249,7 @@ impl<D: Declaration> Checks<D> {
         if !checks_types {
             service.config.contract.parts.clear();
         }
-        // No operator has decided to skip a call, or to accept a divergence.
         let decisions = Decisions::default();
-        // As in a real recovery, read the manifest and the snapshot, and decide if this build may use them.
         let stored = Stored { disk, snapshot };
         let written_outputs = None;
         let survey = survey(&stored, &service.recipe, &service.config, &decisions, written_outputs)?;

@@ -1,6 +1,4 @@
 //! Removes the steps that aren't needed to reproduce a fault.
-//!
-//! A *slow check* is a step that takes real time: `pause`, `clock` or `process`.
 
 use super::network::Run;
 use super::{Case, Counterexample, Fault, Report};
@@ -35,8 +33,8 @@ pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample
     }
 }
 
-/// Removes the slow checks (the steps that take real time), but keeps the case's last step, which has shown
-/// the fault. The earlier slow checks have passed, and would only slow down every run.
+/// Removes the slow checks, which take real time, but keeps the case's last step, which has shown the fault.
+/// The earlier slow checks have passed, and would only slow down every run.
 fn remove_passed_slow_checks(Case(steps): &mut Case) {
     let Some(last) = steps.pop() else { return };
     steps.retain(|step| !step.is_slow_check());

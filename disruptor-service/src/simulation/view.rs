@@ -1,6 +1,4 @@
-//! What an invariant can see.
-//!
-//! An *invariant* is a user's check, which the simulator runs after each entry of the service's log.
+//! What a user's invariant can see. The simulator checks the invariants after each entry of the log.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -59,7 +57,7 @@ impl<D: Declaration> View<'_, D> {
             }
             value
         };
-        // `outputs()` also yields the private messages to sessions. `is_event` leaves those out.
+        // `outputs()` also yields messages.
         let events = self.results.outputs().filter(|(output, _)| output.is_event());
         events.map(|(event, _)| decode(event.payload)).collect()
     }

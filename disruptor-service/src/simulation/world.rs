@@ -1,12 +1,7 @@
 //! Runs the steps of one service on its simulated replicas.
 //!
-//! The replicas share one log in memory. The *reference* applies each entry first, and its results are logged
-//! with the entry. The twin, the leader and the standby apply it later, and fail if their results differ from
-//! the reference's. An error of the type `Found` is a fault that the simulation has found in the service.
-//!
-//! A *scheduled call* is a call that a stage has set a timer for, and that the leader logs when it is due.
-//! Any other timer is *plain*, and is fired by the next entry, or by a *tick*, an entry that only advances
-//! the time. A *follow-up* is a call that an effect makes to its own service.
+//! The replicas share one log in memory. The reference applies each entry first, and its results are logged
+//! with the entry. The twin, the leader and the standby apply it later, and fail if their results differ.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -93,7 +88,6 @@ impl<D: Declaration> World<D> {
         // The leader starts first, on an empty disk. Its manifest is then stored for the other replicas.
         let is_old = checks.old.is_some();
         let leader = start(&checks, is_old, &disk, None)?;
-        // Let the leader run its effects, and decide when sessions close.
         leader.machine.lead();
         lock(leader.machine.sessions()).lead(START_NANOS, service.config.grace_nanos());
         disk.manifest = Some(leader.machine.manifest().encode());
@@ -125,7 +119,6 @@ impl<D: Declaration> World<D> {
         })
     }
 
-    /// Returns the sequence of the log's next entry.
     fn log_end(&self) -> Sequence {
         self.disk.log.len() as Sequence
     }
@@ -160,10 +153,8 @@ impl<D: Declaration> World<D> {
             // which `network.rs` simulates.
             Step::Upgrade | Step::Service(_) | Step::Send(..) | Step::Arrive(_) => {}
             Step::Pause => self.replay_after_pause()?,
-            // Check that no result in the log changes as real time passes.
             Step::Clock => clock::check(&self.checks, &self.disk)?,
             Step::Process => {
-                // Check that a second process gets the log's results.
                 if let Some(process) = self.second_process {
                     let could_check = process.check(&self.checks, &self.disk)?;
                     report.processes += u64::from(could_check);
@@ -325,12 +316,10 @@ impl<D: Declaration> World<D> {
         Ok(self.clients.origin(client))
     }
 
-    /// Connects a client to its open session on the leader, if it has one.
     fn try_connect(&mut self, client: u64, caller: &Caller) -> Result<Connection, Found> {
         self.clients.connect(client, caller, self.leader.machine.sessions(), self.clock)
     }
 
-    /// Logs the entry that opens a session for the client with this id.
     fn open_session(&mut self, id: u128, caller: &Caller, report: &mut Report) -> Result<(), Found> {
         report.sessions += 1;
         self.fire_due_calls(report)?;
@@ -362,7 +351,6 @@ impl<D: Declaration> World<D> {
 
     /// Fires the timer that is due first, by logging a tick or the scheduled calls that are due.
     fn fire_first_timer(&mut self, report: &mut Report) -> Result<(), Found> {
-        // A timer without a call needs only a tick, which is an entry that just advances the time.
         if let Some(Firing::Tick(time)) = self.leader.machine.due().firing(self.clock) {
             report.ticks += 1;
             return self.append(Written::Tick, time);
@@ -393,10 +381,8 @@ impl<D: Declaration> World<D> {
         Ok(())
     }
 
-    /// Logs a call that an effect has made to its own service, unless the log has that call already.
+    /// Logs a follow-up call, unless the log has it already.
     fn log_follow_up(&mut self, origin: Origin, input: Vec<u8>, report: &mut Report) -> Result<(), Found> {
-        // `cause` identifies the call: the entry that the effect was handling, and the call's index for that
-        // entry.
         let Origin::Effect(effect, cause) = origin else { unreachable!("an effect has made the call") };
         // After a crash or a failover, an effect may run again and repeat its calls. The causes of an
         // effect's calls ascend, so only a call beyond the last logged cause is new.
@@ -485,7 +471,6 @@ impl<D: Declaration> World<D> {
         self.leader.apply_until(&self.disk.log, end)
     }
 
-    /// Compares the states of the twin and the leader with the state of the reference.
     fn compare_states(&mut self) -> Result<(), Found> {
         let expected = self.checks.labeled_values(&mut self.reference)?;
         let sequence = self.log_end() - 1;
@@ -595,9 +580,6 @@ impl<D: Declaration> Simulated for World<D> {
     ) -> Result<Position, Found> {
         let max_bytes = self.max_input_bytes.saturating_sub(MESSAGE_ENVELOPE_BYTES);
         let accepted_until = self.channels().accepted_until(sender.as_str());
-        // `entries` has two special results:
-        // - no entries, if the batch doesn't begin at `accepted_until`, as with a repeated batch
-        // - an error, if the batch's first message is too large or can't be decoded
         let entries = batch.entries::<D>(sender.as_str(), accepted_until, max_bytes, |_| Ok(()));
         let refused =
             |reason| Found(Fault::Encoding, format!("A channel from `{}` is stuck: {reason}", sender.name()));

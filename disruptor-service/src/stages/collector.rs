@@ -5,15 +5,6 @@
 //! fixed order: the outputs are published, the gate learns of the progress, the callers get their replies,
 //! and only then may the messages to sessions follow. So whoever has a reply finds its outputs, and a query
 //! sees its call.
-//!
-//! The *gate* admits calls to the log, and registers their callers. A *run* is one start of the service's
-//! ring and stages, and is *live* once this replica leads and has replayed its log. `Ports` holds what the
-//! run's threads share. The *supervisor* is the thread that starts and ends the runs. If an effect is stuck
-//! during a recovery, that run continues as a *side run*, only to run the effects, and a new run answers the
-//! calls.
-//!
-//! Each entry has a hash of its reply and outputs. The leader logs these hashes in *records*, and standbys
-//! and replays compare their own hashes with them to detect a divergence.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -103,7 +94,6 @@ impl Inbox {
         self.bytes.shrink_to(MAX_KEPT_BYTES.max(2 * self.bytes.len()));
     }
 
-    /// Moves these outputs to the end of the inbox.
     #[inline]
     fn append(&mut self, outputs: &mut Vec<u8>) {
         if self.bytes.is_empty() {
@@ -187,8 +177,7 @@ pub struct Collector<D: Declaration> {
     has_touched_sessions: bool,
     /// True if this batch has sent a message to a service.
     has_sent_to_service: bool,
-    /// The number of calls and ticks in this run. A tick is an entry that isn't a call, but can change a
-    /// state. The supervisor decides by this number when a snapshot is due.
+    /// The number of calls and ticks in this run. The supervisor decides by it when a snapshot is due.
     calls_and_ticks: i64,
     /// How many of them are known to have their hashes committed.
     hashed_calls_and_ticks: i64,
@@ -264,7 +253,7 @@ impl<D: Declaration> Collector<D> {
         self.ports.receive_from_stage_processes();
         self.is_side_run = self.begin_batch_and_check_side_run();
         if self.is_side_run {
-            // A side run only runs the effects. A second run answers the callers and writes the outputs.
+            // The main run answers the callers and writes the outputs.
             self.setup.writer.ignore_further_outputs();
         } else {
             // A handler in this batch may have scheduled a call. `gate` holds back the calls that arrive
@@ -272,14 +261,13 @@ impl<D: Declaration> Collector<D> {
             let first_scheduled_call_due = self.ports.first_scheduled_call_due();
             self.setup.gate.take_callers(&mut self.callers, first_scheduled_call_due);
         }
-        // Fail the callers whose calls were lost in a disk failure. The log reuses those sequences, so these
-        // callers would otherwise get the replies to other calls.
+        // The log reuses the sequences of lost calls, so their callers would otherwise get the replies to
+        // other calls.
         self.callers.fail_lost();
         self.first_awaited = self.callers.first_awaited();
         self.fill_inboxes();
     }
 
-    /// Removes the collected outputs from each inbox, and adds its worker's new ones.
     #[inline]
     fn fill_inboxes(&mut self) {
         self.next_entry_with_outputs = Sequence::MAX;
@@ -332,19 +320,16 @@ impl<D: Declaration> Collector<D> {
     /// reconnects.
     #[inline(always)]
     fn store_for_client(&mut self, header: &Header, reply: Option<&D::Reply>, reply_bytes: usize) {
-        // When a client sends several calls together, only the first has `NAMES_CLIENT`, and an item in
-        // `client_calls` that identifies the client. Given `None`, `push` uses the previous entry's client.
+        // When a client sends several calls together, only the first names the client.
         let client_call =
             if header.has(Header::NAMES_CLIENT) { lock(&self.ports.client_calls).pop_front() } else { None };
         self.setup.clients.push(client_call, header.stamp(), reply.cloned(), reply_bytes);
     }
 
-    /// Passes the collected replies to their callers.
     #[inline(never)]
     fn answer_callers(&mut self) {
         let mut all_replies = self.unsent_replies.drain(..);
         for Range { start, end } in self.unsent_ranges.drain(..) {
-            // `all_replies` has one reply for each sequence in `start..end`, and then those of later ranges.
             let mut replies = all_replies.by_ref().take((end - start) as usize);
             self.callers.answer(start, &mut replies);
             // Skip the replies that no caller has taken, so that the next range begins with its own.
@@ -423,8 +408,7 @@ impl<D: Declaration> Collector<D> {
         hash
     }
 
-    /// Handles a slot that holds no call: another kind of entry, or a marker, which is a slot that isn't in
-    /// the log. A slot may have several of the flags below.
+    /// Handles a slot that holds no call. It may have several of the flags below.
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> Result<(), Failure> {
         if header.has(Header::CHANGES_SESSIONS) {
@@ -437,14 +421,12 @@ impl<D: Declaration> Collector<D> {
             self.calls_and_ticks += i64::from(header.has(Header::TICK));
         }
         if header.has(Header::DELIVERY) {
-            // The entry says that another service has received messages. Remove them from the outbox.
             self.ports.channels.apply_delivery();
             self.setup.memory.limit_channels(&self.ports.channels);
             // A full channel may now have room, in which case the supervisor admits clients' calls again.
             self.ports.signals.supervisor.wake();
         }
         if header.has(Header::FROM_CONNECTION) {
-            // The entry is a skipped call, which has no reply.
             self.store_for_client(header, None, Encoded::NONE.bytes);
         }
         if header.has(Header::HASHES) {
@@ -559,7 +541,6 @@ impl<D: Declaration> Collector<D> {
         if self.has_sent_to_service {
             self.has_sent_to_service = false;
             self.setup.memory.limit_channels(&self.ports.channels);
-            // Wake all who wait for new messages in the outboxes, to deliver them to the other services.
             self.ports.channels.changed.notify(usize::MAX);
         }
         Ok(())
@@ -654,7 +635,6 @@ impl<D: Declaration> Collector<D> {
         ports.version.set(version.into());
         self.publish_position(next);
         let has_reached_awaited_entry = next >= ports.wake_at_sequence.get();
-        // `wake_at_calls_and_ticks` is the count at which the next snapshot is due.
         if has_reached_awaited_entry || self.calls_and_ticks >= ports.wake_at_calls_and_ticks.get() {
             ports.signals.supervisor.wake();
         }
@@ -664,8 +644,7 @@ impl<D: Declaration> Collector<D> {
     #[inline]
     fn publish_position(&self, next: Sequence) {
         if self.is_side_run {
-            // A side run only runs the effects, while a second run answers the calls. `gate` holds the second
-            // run's position, so this run must not call `set_processed`.
+            // `gate` holds the main run's position, so a side run must not call `set_processed`.
             self.note_end_of_batch(next);
             self.setup.gate.changed.notify(usize::MAX);
         } else {
@@ -676,8 +655,8 @@ impl<D: Declaration> Collector<D> {
         }
     }
 
-    /// Notes that a batch begins. Returns true if this is a side run: one that only runs the effects, while a
-    /// second run answers the calls. The answer stays valid until the batch ends.
+    /// Notes that a batch begins, and returns true in a side run. The answer stays valid until the batch
+    /// ends.
     #[inline]
     fn begin_batch_and_check_side_run(&self) -> bool {
         if self.ports.is_live.get() {
@@ -690,8 +669,7 @@ impl<D: Declaration> Collector<D> {
     /// Notes that a batch has ended, and that every entry below `next` is processed.
     #[inline]
     fn note_end_of_batch(&self, next: Sequence) {
-        // Until a run is live, the supervisor may make it a side run, which only runs the effects. The switch
-        // is allowed only between batches, so `side_run` must know when a batch ends.
+        // Until a run is live, the supervisor may make it a side run, but only between batches.
         if !self.ports.is_live.get() {
             self.ports.side_run.end_batch(next);
         }

@@ -1,10 +1,5 @@
 //! Runs a stage with an effect.
 //!
-//! The effect's *position* is the first entry of the log that it hasn't handled. It is kept in the effect's
-//! *port*, the state that this stage shares with the rest of the service. A *follow-up* is a call that the
-//! handler makes to its own service. It waits in the port's *outbox*, which is unrelated to a channel's
-//! outbox, until the log has committed it. A *run* is one start of the service's ring and stages.
-//!
 //! There are two kinds of batch. The ring's batch decides when slots are released, and only `Effect::handle`
 //! deals with it. Elsewhere, "batch" means the handler's batch: calls that were read from the log together.
 //! `Header::ends_batch` marks its last call, and is what the handler gets as `end_of_batch`.
@@ -193,7 +188,6 @@ impl<D: Declaration> Effect<D> {
         Ok(())
     }
 
-    /// Runs the handler for a call, and records its failure, if any.
     #[inline(always)]
     fn run_handler<R: Returns>(
         &mut self,
@@ -211,7 +205,6 @@ impl<D: Declaration> Effect<D> {
             Err(reason) => return Err(stop(&self.ports, self.failure(header, &reason))),
         };
         if let Err(error) = returned {
-            // The stage's `on_error` policy decides what happens.
             self.record_error(header, &error);
             return Err(error);
         }
@@ -251,8 +244,8 @@ impl<D: Declaration> Effect<D> {
         *lock(&self.ports.effects[self.port].error) = Some(self.failure(header, error));
     }
 
-    /// Queues the follow-up calls that the handler has made to its own service while it handled the call at
-    /// `sequence`. The supervisor's thread writes them to the log.
+    /// Queues the follow-up calls that the handler has made for the call at `sequence`. The supervisor writes
+    /// them to the log.
     #[inline(never)]
     fn send_follow_ups(&mut self, sequence: Sequence) {
         // A `Cause` identifies each follow-up. If the effect runs again for the same call, the service can
@@ -311,26 +304,20 @@ impl<D: Declaration> Effect<D> {
             self.advance(header.sequence + 1);
         }
         if header.has(Header::SNAPSHOT) {
-            // Report that the effect has seen every call before the snapshot. A recovery from the snapshot
-            // wouldn't repeat the calls of an unfinished batch. So `has_unfinished_batch` keeps the snapshot
-            // from being saved.
+            // A recovery from the snapshot wouldn't repeat the calls of an unfinished batch. So
+            // `has_unfinished_batch` keeps the snapshot from being saved.
             let part = Part::Effect { effect: self.port, has_unfinished_batch: self.has_unfinished_batch };
             self.ports.send_snapshot_part(part);
         }
         Ok(())
     }
 
-    /// Whether this run of the stages is one of these:
-    ///
-    /// - Live: its replica leads, and has replayed the log.
-    /// - A side run: an effect was stuck, so another run answers the calls, and this one only runs the
-    ///   effects.
     fn is_live_or_side_run(&self) -> bool {
         self.ports.is_live.get() || self.ports.is_side_run()
     }
 
-    /// Moves the effect's position (the first entry that it hasn't handled) to `next`, in memory only. During
-    /// an unfinished batch the position stays, so that a crash repeats the whole batch.
+    /// Moves the effect's position to `next`, in memory only. During an unfinished batch the position stays,
+    /// so that a crash repeats the whole batch.
     #[inline]
     fn advance(&mut self, next: Sequence) {
         if self.has_unfinished_batch {

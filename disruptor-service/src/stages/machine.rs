@@ -1,10 +1,5 @@
 //! Runs a service's stages on the calling thread, without a ring, a disk or a clock. The simulator and the
 //! replay tool use the same stage wrappers and snapshots as a running service.
-//!
-//! A machine has a single slot. The *sequencer* fills it with an entry of the log, and `run_slot` passes it
-//! through all stages. A *marker* is a slot without an entry, whose flags ask the stages for something. The
-//! stages leave what they produce in the *ports*, which have a `Port` for each stateful worker. A *message*
-//! is an output that goes to a session or to another service.
 
 use std::any::Any;
 use std::sync::mpsc::{Receiver, channel};
@@ -128,6 +123,8 @@ impl Loaded {
     }
 }
 
+/// A service's stages on the calling thread. It has a single slot, which passes through all stages for each
+/// entry.
 pub(crate) struct Machine<D: Declaration> {
     ports: Arc<Ports>,
     parts: Receiver<Part>,
@@ -220,7 +217,6 @@ impl<D: Declaration> Machine<D> {
 
         // A machine has no disk, so its effects store no positions.
         let effects = EffectPort::unstored::<D>();
-        // The workers send their states through this channel when `freeze` asks for them.
         let (sender, parts) = channel();
         let ports = Arc::new(Ports::new::<D>(effects, loaded.sessions, Arc::default(), sender));
         ports.channels.restore(loaded.channels, config.targets::<D>());
@@ -245,7 +241,6 @@ impl<D: Declaration> Machine<D> {
     /// Returns the stage's name and the worker's index for each stateful worker that gets this input. The
     /// result is empty if the input can't be decoded, or if a stage fails. `self` must come from `router`.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
-        // In a router, a stateful worker that gets the call runs no handler, and sets `has_ignored_call`.
         let has_failed = self.run_call(input).is_err();
         let mut reached = Vec::new();
         for port in &self.ports.workers {
@@ -265,7 +260,6 @@ impl<D: Declaration> Machine<D> {
         self.run_slot()
     }
 
-    /// Returns the sequence of the next entry.
     pub(crate) fn next_sequence(&self) -> Sequence {
         self.sequencer.cursor.next
     }
@@ -299,18 +293,14 @@ impl<D: Declaration> Machine<D> {
         self.ports.due()
     }
 
-    /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `now`. A
-    /// scheduled call is a call that a stage has set a timer for.
+    /// Returns the log entries for at most `max_calls` of the scheduled calls that are due by `now`.
     pub(crate) fn due_calls(&mut self, now: u64, max_calls: usize) -> Result<Vec<OwnCall>, Failure> {
-        // Send a slot without an entry through the stages. Its flag makes each worker list its due calls in
-        // `self.ports`.
         self.slot.header = Header { timer: now, flags: Header::ASKS_FOR_CALLS, ..self.sequencer.marker() };
         self.run_slot()?;
         Ok(self.ports.take_due_calls(now, self.next_sequence(), max_calls).unwrap_or_default())
     }
 
-    /// Takes the follow-up calls, which the effects have made to their own service. Returns the origin and
-    /// the encoded input of each.
+    /// Takes the origin and the encoded input of each follow-up call.
     pub(crate) fn take_follow_ups(&self) -> Vec<(Origin, Vec<u8>)> {
         let mut calls = Vec::new();
         for (port, effect) in self.ports.effects.iter().zip(self.manifest.effects()) {
@@ -335,9 +325,6 @@ impl<D: Declaration> Machine<D> {
 
     /// Runs an entry through all stages. After an error, the machine is unusable.
     pub(crate) fn apply(&mut self, stamp: Stamp, entry: Entry<'_>) -> Result<Results, Failure> {
-        // The leader may log several scheduled calls at once. One of them may cancel a later one, or set a
-        // timer that is due before it. `replace_void_call` then turns the later call into an `Entry::Tick`,
-        // which has no input.
         self.sequencer.fill(&mut self.slot, stamp, self.ports.replace_void_call(entry))?;
         // Each entry is a batch of its own, so an effect that works in batches completes its work at once.
         self.slot.header.flags |= Header::ENDS_BATCH;
@@ -383,11 +370,9 @@ impl<D: Declaration> Machine<D> {
     /// Applies the change that the sequencer has queued for the current entry, if any.
     fn update_sessions_and_channels(&self, sessions: &mut Sessions) {
         let header = &self.slot.header;
-        // The entry opens or closes a session, or acknowledges messages to sessions.
         if header.has(Header::CHANGES_SESSIONS) {
             sessions.apply(header.stamp());
         }
-        // The entry confirms that another service has received messages, so they leave the outbox.
         if header.has(Header::DELIVERY) {
             self.ports.channels.apply_delivery();
         }
@@ -422,7 +407,6 @@ impl<D: Declaration> Machine<D> {
     /// Returns a copy of each worker's state, in the order of the workers. A machine from `repeating` gives
     /// up its states instead of copying them.
     pub(crate) fn freeze(&mut self) -> Result<Vec<FrozenState>, Failure> {
-        // This marker makes each stateful worker send its state to `parts`.
         self.slot.header = Header { flags: Header::SNAPSHOT, ..self.sequencer.marker() };
         self.run_slot()?;
         let mut states = Vec::new();
@@ -485,8 +469,7 @@ impl<D: Declaration> Machine<D> {
 /// Runs a query on a worker's state, at once and on this thread.
 fn run_query(port: &Port, query: Query) {
     port.query_desk.push(query);
-    // Between two batches, a state is *parked*, which means that queries may read it. In a machine, each
-    // entry ends a batch, so the state is always parked here.
+    // In a machine, each entry ends a batch, so the state is always parked here.
     port.query_desk.run_if_parked();
 }
 

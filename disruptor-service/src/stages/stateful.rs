@@ -1,13 +1,6 @@
 //! Runs one worker of a stateful stage.
 //!
-//! A *run* is one start of the service's ring and stages, and `Ports` holds what its threads share. Between
-//! two batches, the worker *parks* its state: it lends the state to the queries.
-//!
-//! A worker has two kinds of timers. A *plain* timer calls `on_timer`. A *scheduled call* carries an input,
-//! and *arrives* as an entry of the log. The leader's *supervisor* thread asks the workers for their due
-//! calls, and logs the calls that they *offer*.
-//!
-//! A snapshot gets the state either from a clone, or from a *replay* of the log on a clone of the initial
+//! A snapshot gets the state either from a clone, or from a replay of the log on a clone of the initial
 //! state. Both need clones that share no data with the live state, as they would through an `Arc<Mutex<_>>`.
 //! Such sharing shows as a change of the initial state.
 
@@ -43,7 +36,7 @@ const WATCHED_BATCHES: u64 = 16;
 /// Runs one worker of a stage with state.
 pub struct Stateful<S> {
     pub(crate) name: &'static str,
-    /// Runs the user's code: it turns a panic into an error, and lets a crash be traced to this stage.
+    /// Runs the user's code.
     pub(crate) guard: Guard,
     pub(crate) stopwatch: Stopwatch,
     /// When the worker last took its state.
@@ -79,7 +72,6 @@ impl<S: State> Stateful<S> {
         end_of_batch: bool,
         call: impl FnOnce(&mut S, &mut Context) -> R,
     ) -> HandlerResult {
-        // Between two batches, `park` lends the state to the queries. A batch's first slot takes it back.
         let mut state = self.state.take().unwrap_or_else(|| self.unpark());
         self.context.header = *header;
         // A `SCHEDULED` call was made by a timer. That timer must be removed, even if no timer is due.
@@ -98,7 +90,6 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Whether one of this worker's timers is due at `header.time`.
     #[inline(always)]
     fn is_timer_due(&self, header: &Header) -> bool {
         let first_due = self.context.timers.first_due().of_any_kind();
@@ -152,7 +143,6 @@ impl<S: State> Stateful<S> {
         let port = &self.ports.workers[self.port];
         let batch_nanos = i64::try_from(self.unparked_at.elapsed().as_nanos()).unwrap_or(i64::MAX);
         port.busy_nanos.set(port.busy_nanos.get().saturating_add(batch_nanos));
-        // This also runs the queries that were queued during the batch.
         port.query_desk.park(state, sequence);
         let was_last_slot_a_call = self.context.header.is_call();
         if was_last_slot_a_call {
@@ -167,16 +157,12 @@ impl<S: State> Stateful<S> {
     fn watch_for_shared_data(&mut self) {
         let Some(batches) = &mut self.watched_batches else { return };
         *batches += 1;
-        // Check after each of the first batches, and then ever more rarely.
         if *batches <= WATCHED_BATCHES || batches.is_power_of_two() {
             self.forbid_replays_if_shared();
         }
     }
 
     /// Forbids computing snapshots by a replay of the log, if clones of the state may share data.
-    ///
-    /// The replay would run on a clone of the initial state. Through the shared data, it would also change
-    /// the live state.
     fn forbid_replays_if_shared(&self) {
         // If the snapshots' thread holds the lock, that thread makes the same check itself.
         let Ok(initial) = self.initial.try_lock() else { return };
@@ -190,11 +176,8 @@ impl<S: State> Stateful<S> {
         }
     }
 
-    /// Begins a batch: takes the state back from the queries.
     #[inline(never)]
     fn unpark(&mut self) -> Box<S> {
-        // Between two batches, `query_desk` holds the state as a `Box<dyn Any>`, so that queries can read it.
-        // `query_desk.unpark()` waits for any running query.
         let state = self.ports.workers[self.port].query_desk.unpark().and_then(|state| state.downcast().ok());
         self.unparked_at = Instant::now();
         state.expect("a worker gets no slot after its run has ended or it has failed")
@@ -221,7 +204,6 @@ impl<S: State> Stateful<S> {
     /// before that entry.
     #[inline(never)]
     fn advance_time_and_timers(&mut self, state: &mut S) -> HandlerResult {
-        // If the entry is a call that this worker has scheduled, this is the call's due time.
         let own_call_due = self.remove_timer_of_own_call();
         let entry_time = self.context.header.time;
         self.advance_time(entry_time, own_call_due);
@@ -240,8 +222,6 @@ impl<S: State> Stateful<S> {
     #[inline]
     fn advance_time(&mut self, entry_time: u64, own_call_due: Option<u64>) {
         let previous_time = self.context.timers.time_floor;
-        // `reachable_time` is `entry_time`, but stops short of a scheduled call that is still to come. The
-        // time never goes back.
         let mut time = self.reachable_time(entry_time).max(previous_time);
         if let Some(due) = own_call_due {
             time = time.max(due);
@@ -283,8 +263,6 @@ impl<S: State> Stateful<S> {
     fn fire_timer(&mut self, state: &mut S, Timer { due, id }: Timer) -> HandlerResult {
         let sequence = self.context.header.sequence;
         let kind = FailureKind::Timer(id);
-        // A timer may set another timer for the same instant, and so on. `depth` is the number of timers
-        // before this one in such a chain. `Context` uses it to break an endless chain.
         let depth = self.context.chain_depths.remove(&id).unwrap_or(0);
         self.context.firing = Some(Firing { id, due, depth });
         if !self.skipped_failures.contains(&(sequence, kind)) {
@@ -310,8 +288,6 @@ impl<S: State> Stateful<S> {
         Ok(())
     }
 
-    /// Tells the other threads three things about this worker: the id of its next scheduled call, when its
-    /// next timers are due, and how many timers it has.
     fn publish_timers(&self) {
         let Context { timers, seed, .. } = &self.context;
         if let Some((Timer { id, .. }, _)) = timers.calls().next() {
@@ -349,8 +325,6 @@ impl<S: State> Stateful<S> {
     fn report_fault(&self, kind: FailureKind, fault: Fault) -> Result<(), BoxError> {
         match fault {
             Fault::Unstorable(reason) => Err(self.stop_at_unstorable(kind, reason)),
-            // The entry is being replayed, and the stage's workers have changed since it was first handled.
-            // The handler has called `method`, whose result depends on the worker.
             Fault::Resharded(method) => {
                 let reason = format!(
                     "other workers first handled this entry, and `{method}` would give other results now; \
@@ -414,7 +388,6 @@ impl<S: State> Stateful<S> {
             port.has_ignored_call.set(true);
         }
         if header.has(Header::ASKS_FOR_CALLS) {
-            // The supervisor thread asks for the scheduled calls that are due by the time `header.timer`.
             let until = header.timer;
             let first_call_due = self.context.timers.first_due().call;
             if first_call_due <= until {

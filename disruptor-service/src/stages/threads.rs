@@ -1,8 +1,7 @@
 //! Decides which threads a service's ring gets, where they run, and how they wait.
 //!
-//! The *feeder* is the thread that reads the service's log into the ring. With too few cores, it also runs
-//! stages that would otherwise have their own threads. The runtime calls such a thread a *host*, and those
-//! stages its *guests*. A thread of the declaration is named by the index of its first stage's progress word.
+//! With too few cores, the feeder's thread is also the host of stages that would otherwise have their own
+//! threads. A thread of the declaration is named by the index of its first stage's progress word.
 
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
@@ -86,10 +85,10 @@ where
     W: Wait,
     Producer<(MemoryOf<D::Event, N, COUNT>, S::Gates, W, S::First)>: Send + 'static,
 {
-    // Count the threads that have no `core` option. Each worker of a stage has its own thread.
+    // Each worker of a stage has its own thread.
     let unpinned_threads = layout.unpinned.iter().copied().map(workers_of::<D>).sum();
-    // The feeder reads the log into the ring. If it also runs stages, `feeder_thread` starts with the ring's
-    // threads, and waits until it gets the feeder's loop through `feeder_sender`.
+    // If the feeder also runs stages, `feeder_thread` starts with the ring's threads, and waits until it gets
+    // the feeder's loop through `feeder_sender`.
     let Placed { feeder_thread, feeder_sender, cores } =
         assign_threads(&wiring.placement, layout, unpinned_threads, D::NAME);
     let pipeline = if cores.is_empty() { pipeline } else { pipeline.cores(cores) };
@@ -105,13 +104,11 @@ struct Placed {
     cores: Vec<usize>,
 }
 
-/// Decides which stages the feeder (the thread that reads the log into the ring) runs itself, and which cores
-/// the other threads get. The result has a `feeder_thread` only if the feeder runs any stage.
+/// Decides which stages the feeder runs itself, and which cores the other threads get. The result has a
+/// `feeder_thread` only if the feeder runs any stage.
 fn assign_threads(placement: &Placement, layout: Layout, unpinned_threads: usize, name: &str) -> Placed {
     let taken_over = threads_taken_over(placement, layout, unpinned_threads);
     let cores = cores_of_other_threads(placement, layout, unpinned_threads - taken_over.len());
-    // List what the feeder runs, each by the index of its progress word. Besides `taken_over`, that may be
-    // `replicate`, a stage that only marks entries as committed.
     let feeder_words: Vec<_> = layout.replicate.iter().chain(taken_over).copied().collect();
     if feeder_words.is_empty() {
         return Placed { feeder_thread: None, feeder_sender: None, cores };
@@ -122,8 +119,8 @@ fn assign_threads(placement: &Placement, layout: Layout, unpinned_threads: usize
     Placed { feeder_thread: Some(host), feeder_sender: Some(sender), cores }
 }
 
-/// Returns the threads whose stages the feeder (the thread that reads the log into the ring) runs itself.
-/// Each thread is given as the index of its progress word.
+/// Returns the threads whose stages the feeder runs itself. Each thread is given as the index of its progress
+/// word.
 fn threads_taken_over(placement: &Placement, layout: Layout, unpinned_threads: usize) -> &'static [usize] {
     let machine_cores = thread::available_parallelism().map_or(1, usize::from);
     // With too few cores, the feeder takes over all threads that it can run.
@@ -140,8 +137,7 @@ fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize)
     other_cores[..threads].to_vec()
 }
 
-/// Describes the feeder's thread, which reads the log into the ring and also runs some stages. `words` has
-/// the indexes of those stages' progress words.
+/// Describes the feeder's thread. `words` has the indexes of the progress words of the stages that it runs.
 ///
 /// The thread does nothing until the caller sends it the feeder's loop, through the returned sender.
 fn feeder_host(name: &str, core: Option<usize>, words: Vec<usize>) -> (Host, Sender<HostWork>) {

@@ -1,8 +1,4 @@
 //! Connects the stages of a declaration to one run of a service.
-//!
-//! A *wrapper* (`Plain`, `Stateful` or `Effect`) calls the user's handler for a stage. Its *guard* catches
-//! the handler's panics, and lets the server trace a crash to it. `Ports` is the data that a run's stages
-//! share with the service's own threads, and a *port* is one worker's or one effect's part of that data.
 
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
@@ -151,7 +147,7 @@ impl<D: Declaration> Wiring<D> {
         }
         let mut stateful = self.new_worker(stage, worker, &manifest_entry, guard, sharing, state);
         self.load_worker(&mut stateful, &manifest_entry.id, worker).map_err(unloadable)?;
-        // `park` lends the state to queries, so that they can read it until the first batch begins.
+        // Queries can read the state even before the first batch begins.
         let last_entry_in_state = first_of_run - 1;
         stateful.park(last_entry_in_state);
         Ok(stateful)
@@ -250,8 +246,7 @@ impl<D: Declaration> Wiring<D> {
         check_scheduled_calls::<D>(&stateful.context.timers)
     }
 
-    /// Takes the fingerprint of an initial `state`, with which the worker can later detect that clones of
-    /// `state` share data, as through an `Arc<Mutex<_>>`.
+    /// Takes the fingerprint of an initial `state`, with which the worker can later detect shared data.
     ///
     /// A snapshot can be made by replaying the log on a clone. If the clone shares data with the live state,
     /// that replay would change the live state.
@@ -261,7 +256,6 @@ impl<D: Declaration> Wiring<D> {
             lock(&self.ports.clone_cost).forbid_replays();
             return SharingCheck { fingerprint: None, is_watched: false };
         };
-        // Watch for shared data only if this run writes snapshots, and `state` is small enough.
         let writes_snapshots = self.collector.is_some();
         let is_watched = writes_snapshots && saved.len() <= MAX_WATCHED_BYTES;
         SharingCheck { fingerprint: Some(fingerprint(&saved)), is_watched }
@@ -293,8 +287,8 @@ impl<D: Declaration> Wiring<D> {
             stopwatch: Stopwatch::new(&self.ports.handler_times[stage]),
             ports: Arc::clone(&self.ports),
             port: port.expect("the declaration lists this effect"),
-            // With `has_side_run`, an earlier run of the stages is still executing the effects. This run must
-            // not execute them too, so `MAX` marks every call as handled.
+            // A side run is still executing the effects. This run must not execute them too, so `MAX` marks
+            // every call as handled.
             handled_below: if self.ports.has_side_run.get() { Sequence::MAX } else { *first },
             first_unreleased: *first,
             works_in_batches: takes_end_of_batch,
