@@ -1,7 +1,4 @@
 //! Names one of the outputs, or one of the follow-up calls, that an entry has caused.
-//!
-//! An *entry* is an event of the service's log. A *follow-up call* is a call that an effect makes to its own
-//! service.
 
 use disruptor_journal::Sequence;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! The entries of a service's log. `docs/reference/formats.md` specifies them.
 //!
-//! Each entry is an event of the log's stream. An event has a payload, and an *envelope* of optional
-//! *fields*. The entries use `id`, `kind`, `key`, `causation` and `version`.
+//! Each entry is an event of the log's stream. Of the event's optional fields, the entries use `id`, `kind`,
+//! `key`, `causation` and `version`.
 
 use std::fmt::Write;
 
@@ -88,8 +88,8 @@ pub(crate) struct Record<'a> {
 /// An entry of a channel that isn't a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ChannelEntry<'a> {
-    /// In the sender's log: the receiver has committed this many messages. The stages had handled the entries
-    /// below `handled` by then.
+    /// A delivery, in the sender's log: the receiver has committed this many messages. The stages had handled
+    /// the entries below `handled` by then.
     Delivered { target: &'a str, count: u64, handled: Sequence },
     /// In the receiver's log: moves an inbox, if it is at `from`.
     Resume { sender: &'a str, from: Position, to: Position },
@@ -225,7 +225,7 @@ impl<'a> Entry<'a> {
         let origin = if !event.has_fields() {
             Origin::Client
         } else if event.only_version() == Some(SAME_CLIENT) {
-            // `SAME_CLIENT` is a marker, not a real version: the call has the previous entry's client.
+            // `SAME_CLIENT` isn't a real version: the call has the previous entry's client.
             Origin::Connection(None)
         } else {
             return None;
@@ -246,7 +246,6 @@ impl<'a> Entry<'a> {
             // This kind reuses the event's `version` field to store `schedule_hash`.
             Some(HASHES) => Some(Self::Hashes(Record { bytes: payload, schedule_hash: event.version() })),
             Some(kind) if kind.starts_with(PREFIX) => Self::decode_internal(kind, payload, client),
-            // An event with any other kind, or with none, is a call.
             _ => Some(Self::decode_call(event, client)),
         }
     }
@@ -304,9 +303,6 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the timer of a tentative scheduled call, and `None` for any other entry.
-    ///
-    /// A call is tentative if it was logged together with earlier calls, whose handlers may cancel it or set
-    /// an earlier timer. The call runs only if its timer is still the earliest after those handlers.
     #[inline]
     pub(crate) fn tentative_timer(&self) -> Option<u64> {
         match *self {

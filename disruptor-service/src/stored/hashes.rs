@@ -1,8 +1,5 @@
 //! Detects divergence. The leader writes hashes of its replies, outputs and snapshots to the log, and every
 //! replay compares them with its own hashes.
-//!
-//! A *record* is an entry of the log with the leader's hashes for a range of earlier entries. The *schedule*
-//! is the set of calls that handlers have scheduled for a later time.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,14 +21,14 @@ pub(crate) fn add(hash: u64, bytes: &[u8]) -> u64 {
     XxHash64::oneshot(hash, bytes)
 }
 
-/// Hashes these bytes alone.
 #[inline]
 pub(crate) fn of(bytes: &[u8]) -> u64 {
     add(0, bytes)
 }
 
-/// A sum over the results of entries. It is never stored. When a snapshot is made by replaying the log, equal
-/// digests show that the replay has had the same results as the live run.
+/// A sum over the replies, outputs, messages and scheduled calls of entries. It is never stored. When a
+/// snapshot is made by replaying the log, equal digests show that the replay has had the same results as the
+/// live run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Digest(u64);
 
@@ -61,8 +58,8 @@ pub(crate) struct Hashes {
     written_below: Sequence,
     /// The sequence and the hash of each change of the scheduled calls.
     schedule_changes: VecDeque<(Sequence, u64)>,
-    /// The schedule is compared only from this sequence on. Earlier entries ran before a stage was removed or
-    /// resharded.
+    /// The scheduled calls are compared only from this sequence on. Earlier entries ran before a stage was
+    /// removed or resharded.
     compares_schedule_from: Sequence,
     /// It covers all entries so far, also those whose hashes `forget_before` has dropped.
     pub(crate) digest: Digest,
@@ -264,7 +261,7 @@ impl Hashes {
         Err(Failure::new(FailureKind::Diverged, reason).at(logged_at))
     }
 
-    /// Drops the hashes and the changes to the schedule of the entries below `end`.
+    /// Drops the hashes and the changes to the scheduled calls of the entries below `end`.
     fn forget_before(&mut self, end: Sequence) {
         let entry_count = (end - self.first).max(0);
         self.kept_sum = self.kept_sum.wrapping_sub(self.sum(self.first..end));
@@ -334,7 +331,6 @@ impl SnapshotHashes {
     /// hash of the same snapshot. Builds with different ids may save different bytes, so their hashes
     /// aren't compared.
     pub(crate) fn compare_and_remember(&mut self, new: SnapshotHash) -> Result<(), Failure> {
-        // A snapshot is identified by `next`, the first sequence that it doesn't include.
         let is_comparable = |old: &SnapshotHash| old.next == new.next && old.build == new.build;
         if self.0.iter().any(|old| is_comparable(old) && old.hash != new.hash) {
             let last_in_snapshot = new.next - 1;

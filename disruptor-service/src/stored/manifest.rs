@@ -2,8 +2,8 @@
 //!
 //! The manifest is stored in a note of the log, and in every snapshot.
 //!
-//! A *run* of a service begins with a recovery, from a snapshot or from the start of the log. A change, such
-//! as a new stage, is planned with the sequence `UNRECORDED`, and gets its real sequence from `effective_by`.
+//! A change, such as a new stage, is planned with the sequence `UNRECORDED`, and gets its real sequence from
+//! `effective_by`.
 
 use std::collections::BTreeMap;
 
@@ -139,7 +139,6 @@ impl Manifest {
     /// find out which workers a call would reach, without handling the call.
     pub(crate) fn unstarted(stages: &[StageInfo]) -> Self {
         let is_effect = false;
-        // Each stage starts at the sequence `UNRECORDED`, which lies after every entry.
         let stages = stages.iter().map(|info| Stage::new(info.name, is_effect, UNRECORDED)).collect();
         Self::with_stages(stages, Vec::new())
     }
@@ -167,8 +166,8 @@ impl Manifest {
 
     /// Panics if a sequence is still `UNRECORDED`.
     fn assert_recorded(&self) {
-        // `effective_by` lowers every sequence to at most its argument. `UNRECORDED` is `Sequence::MAX`, so
-        // `capped` differs from `self` only if a sequence is `UNRECORDED`.
+        // `effective_by` lowers every sequence to at most its argument, so `capped` differs from `self` only
+        // if a sequence is `UNRECORDED`.
         let capped = self.clone().effective_by(UNRECORDED - 1);
         assert_eq!(*self, capped, "a change has no sequence");
     }

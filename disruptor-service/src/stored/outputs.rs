@@ -3,9 +3,6 @@
 //! An output is identified by the sequence of its entry in the log, and by its index among that entry's
 //! outputs. The output's `causation` stores both numbers. A replay can therefore find the last output in the
 //! stream, and skip writing all outputs up to and including it.
-//!
-//! The two numbers together are the output's `Cause`, and `causation` is a field of the event's envelope. The
-//! *tail* is the newest stored outputs, which a replay compares with the outputs that it produces.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -267,7 +264,7 @@ pub(crate) fn unavailable(error: impl std::fmt::Display) -> Failure {
     Failure::storage(format!("the output stream is unavailable: {error}"))
 }
 
-/// The last stored outputs.
+/// The newest stored outputs, which a replay compares with the outputs that it produces.
 pub(crate) type Tail = VecDeque<StoredOutput>;
 
 #[derive(Debug)]
@@ -276,8 +273,7 @@ pub(crate) struct StoredOutput {
     payload_hash: u64,
 }
 
-/// Reads the causes and the hashes of the newest stored outputs, which a recovery compares with the outputs
-/// that it replays. `from` is a sequence of the log: the outputs of earlier entries are left out.
+/// Reads the tail. `from` is a sequence of the log: the outputs of earlier entries are left out.
 pub(crate) fn read_tail(stream: &Stream, from: Sequence) -> Result<Tail, Failure> {
     let mut tail = Tail::new();
     find_retained(stream, stream.committed() - COMPARED_OUTPUTS, |event| {
@@ -344,7 +340,6 @@ impl OutputWriter {
     #[inline]
     pub(crate) fn add(&mut self, output: Output<'_>, key: Option<&str>, time: u64) {
         let Produced { count, last } = self.produced;
-        // The outputs of each entry are numbered from 0.
         let index = if last.sequence == output.sequence { last.index + 1 } else { 0 };
         self.produced = Produced { count: count + 1, last: Cause { sequence: output.sequence, index } };
         if self.written.includes(self.produced) {
@@ -432,8 +427,7 @@ impl OutputWriter {
         std::mem::replace(&mut self.mismatches, later_mismatches)
     }
 
-    /// Ignores all further outputs. This is for a run of the service that is kept only to finish its effects,
-    /// while another run writes the outputs.
+    /// Ignores all further outputs. This is for a side run, because the main run writes them.
     pub(crate) fn ignore_further_outputs(&mut self) {
         // Pretend that the stream has every possible output, so that `add` keeps none for publishing.
         self.written = Written::UpTo(Cause { sequence: Sequence::MAX, index: u32::MAX });

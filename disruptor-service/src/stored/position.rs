@@ -4,8 +4,9 @@ use disruptor_engine::fields::Fields;
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash64;
 
-/// A place between two messages of a channel. The number of earlier messages alone doesn't identify it,
-/// because a sender that was restored uses the same numbers again for other messages.
+/// A place between two messages of a channel: the number of earlier messages, the time of the last one, and a
+/// hash of them all. The number alone doesn't identify the place, because a sender that was restored uses the
+/// same numbers again for other messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     /// The number of earlier messages.

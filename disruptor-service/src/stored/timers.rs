@@ -1,9 +1,7 @@
-//! The pending timers of a worker. A *plain* timer calls `on_timer`. A *scheduled call* carries an input,
-//! which the leader writes to the log when the timer is due.
+//! The pending timers of a worker.
 //!
 //! A plain timer fires at the first entry of the log whose time has reached its due time, but it waits for
-//! the worker's earlier scheduled calls. A scheduled call *arrives* when its entry reaches the worker. A
-//! *tick* is an entry that the leader writes only to advance the time.
+//! the worker's earlier scheduled calls.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,8 +53,7 @@ impl Due {
         if first_due > now || first_due == NEVER {
             None
         } else if first_plain_due < first_call_due {
-            // A tick is an entry that only advances the time, and so fires the plain timers that are due by
-            // then. Stop just before the first call, so that no later timer fires ahead of that call.
+            // Stop just before the first call, so that no later timer fires ahead of that call.
             let just_before_call = first_call_due - 1;
             Some(Firing::Tick(now.min(just_before_call)))
         } else {
@@ -83,7 +80,8 @@ impl Timer {
     }
 }
 
-/// The pending timers of one worker.
+/// The pending timers of one worker. A plain timer calls `on_timer`. A scheduled call carries an input, which
+/// the leader writes to the log when it is due. The call has arrived once its entry reaches the worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Timers {
     due_by_id: BTreeMap<u64, u64>,
@@ -114,7 +112,6 @@ impl Default for Timers {
 }
 
 impl Timers {
-    /// Returns when the first plain timer and the first scheduled call are due.
     #[inline(always)]
     pub(crate) fn first_due(&self) -> Due {
         self.due
@@ -212,8 +209,8 @@ impl Timers {
             Some(input) => other.set_call(id, due, input.clone()),
             None => other.set_plain(id, due),
         }
-        // The time that handlers see must never go back, and `time_floor` is its lower bound. `other` takes
-        // over this worker's timer, so it takes over the bound too.
+        // The time that handlers see must never go back. `other` takes over this worker's timer, so it takes
+        // over its `time_floor` too.
         other.time_floor = other.time_floor.max(self.time_floor);
     }
 

@@ -1,7 +1,4 @@
 //! Postcard as a stored format.
-//!
-//! *The check* decodes the bytes that were just written, and fails unless they give the same value. A type
-//! can opt out of it with `stored_as_binary!(unchecked: …)`.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -68,7 +65,6 @@ impl Binary {
     /// postcard. For example, postcard confuses an enum's variants if one of them has `#[serde(skip)]`.
     #[inline]
     pub fn refusing_json<T>(encode: impl FnOnce() -> T) -> Result<T, &'static str> {
-        // A type's generated `encode` sets this thread-local flag if it writes JSON.
         HAS_WRITTEN_JSON.set(false);
         let encoded = encode();
         if HAS_WRITTEN_JSON.get() {
@@ -157,9 +153,8 @@ impl Format for Binary {
     }
 
     fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {
-        // `Mode::Checked` means that a newly written value is being read back as a check. Limit the stack
-        // only then. A stored value has passed that check, and must also load in a build with larger stack
-        // frames.
+        // Limit the stack only while a new value is being read back. A stored value has passed that check,
+        // and must also load in a build with larger stack frames.
         let max_stack_bytes = if MODE.get() == Mode::Checked { MAX_STACK_BYTES } else { usize::MAX };
         read_with(bytes, max_stack_bytes, |from| T::deserialize(from))
     }
@@ -216,7 +211,6 @@ impl<'a> Flavor<'a> for Shallow<'a> {
 
     #[inline]
     fn pop(&mut self) -> Result<u8, UnexpectedEnd> {
-        // The address of a local variable shows how far the stack has grown since the first byte.
         let local = 0_u8;
         let here = (&raw const local).addr();
         let base = *self.base.get_or_insert(here);

@@ -2,8 +2,8 @@
 //!
 //! Unlike JSON, the hash tells `Some(None)` from `None`, and a `u32` from a `u64`. It is never stored.
 //!
-//! If a value doesn't read back the same, a second pass records a *trace*: facts about each field, from which
-//! the error message is built. A trace doesn't affect the hash.
+//! If a value doesn't read back the same, a second pass records a trace, from which the error message is
+//! built. A trace doesn't affect the hash.
 
 use std::any::type_name;
 use std::fmt::{self, Display, Write};
@@ -201,7 +201,6 @@ impl Walk {
         }
     }
 
-    /// Changes the current field's record in the trace, if a trace is being recorded.
     #[inline]
     fn update_trace(&mut self, change: impl FnOnce(&mut Field)) {
         if let Some(trace) = &mut self.trace {

@@ -1,8 +1,8 @@
 //! The stored formats of inputs, replies, outputs and states, and the check that a value reads back the same.
 //!
-//! *The check* decodes the bytes that were just written, and compares the *fingerprints* of the two values,
-//! which are hashes of their structure. A type can *opt out* of it with `unchecked:` in its macro. A
-//! thread-local `Mode` turns the check on for the generated `Encode` and `State::save` implementations.
+//! The check decodes the bytes that were just written, and compares the fingerprints of the two values. A
+//! type can opt out of it with `unchecked:` in its macro. A thread-local `Mode` turns the check on for the
+//! generated `Encode` and `State::save` implementations.
 //!
 //! | module | contents |
 //! |---|---|

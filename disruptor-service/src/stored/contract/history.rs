@@ -1,8 +1,7 @@
 //! The types of all builds that have written data, and whether a build can read all of them.
 //!
-//! A *part* of a contract is one type whose values are stored, such as the input or a stage's state. A *path*
-//! names a place in a part's type. A *break* is a change at a path that keeps a new type from reading old
-//! data. A build *confirms* a break by calling `accept_type_change`, and is refused otherwise.
+//! A change that keeps a new type from reading old data is a break. A build is refused unless it confirms
+//! each break by calling `accept_type_change`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +21,8 @@ pub(crate) const RAW_INPUT: &str = "raw_input";
 /// The maximum number of changes that a refusal lists.
 const MAX_LISTED_BREAKS: usize = 10;
 
-/// For each part, the types that it has had, oldest first. The log may still hold data of the first one.
+/// For each part of a contract, such as the input or a stage's state, the types that it has had, oldest
+/// first. The log may still hold data of the first one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct History(pub(crate) BTreeMap<String, Vec<RecordedType>>);
@@ -204,8 +204,8 @@ impl Admission<'_> {
         }
     }
 
-    /// Judges the `breaks`, which are the changes that keep the new type from reading `old`'s data. A break
-    /// that the user has confirmed goes to `old.confirmed_breaks`, and any other to `self.refused`.
+    /// Judges the `breaks` of `old`'s data. A break that the user has confirmed goes to
+    /// `old.confirmed_breaks`, and any other to `self.refused`.
     ///
     /// `all_confirmed` has the path and the reason of each break that earlier builds have confirmed.
     fn judge(&mut self, breaks: Breaks, old: &mut RecordedType, all_confirmed: &BTreeSet<(String, String)>) {
@@ -255,7 +255,6 @@ fn required_confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String,
     if number == 1 { path.to_owned() } else { format!("{path}#{number}") }
 }
 
-/// Fails with a message that lists the refused changes by their paths, if there are any.
 fn fail_if_any(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
     if refused.is_empty() {
         return Ok(());
