@@ -1,5 +1,5 @@
-//! The "front" is the first part of a ring's file. It records which pipeline the ring was created for, and
-//! which processes use the ring. The pipeline's shared memory comes after this part.
+//! The first part of a ring's file. It records which pipeline the ring was created for, and which processes
+//! use the ring. The pipeline's shared memory comes after it.
 
 use std::cell::UnsafeCell;
 use std::fs::File;
@@ -172,7 +172,7 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// The mapped front of a ring's file.
+/// The mapped first part of a ring's file.
 pub(crate) struct Front(MmapRaw);
 
 impl Front {

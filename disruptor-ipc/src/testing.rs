@@ -38,9 +38,9 @@
 //! }
 //! ```
 //!
-//! A test follows a schedule, which is a list of steps. In an *ordered* run, a handler that calls
+//! A test follows a schedule, which is a list of steps. In an ordered run, a handler that calls
 //! `Part::handle` blocks until a step lets it proceed, and the next step begins only when all processes are
-//! idle. The same schedule therefore always produces the same [`Trace`]. In a *free* run, faults are injected
+//! idle. The same schedule therefore always produces the same [`Trace`]. In a free run, faults are injected
 //! while events are flowing, and only the [`Rule`]s are checked.
 
 mod error;

@@ -1,10 +1,9 @@
 //! Which events a stage withholds from downstream stages: one bit per slot.
 //!
-//! A set bit is called a mark. Only the stage's own thread writes its marks, and it does so before it stores
-//! its progress word with the flag [`HOLES`](crate::progress::HOLES). Another thread sees the marks once it
-//! has loaded that word, or the word of a stage further downstream. A bit is reused for the next event in the
-//! same slot. This is safe because that event isn't published until every downstream stage has handled the
-//! previous one.
+//! Only the stage's own thread writes its marks, and it does so before it stores its progress word with the
+//! flag [`HOLES`](crate::progress::HOLES). Another thread sees the marks once it has loaded that word, or the
+//! word of a stage further downstream. A bit is reused for the next event in the same slot. This is safe
+//! because that event isn't published until every downstream stage has handled the previous one.
 
 use std::ops::Range;
 
@@ -16,7 +15,8 @@ const BITS: usize = u64::BITS as usize;
 /// The minimum number of marks per stage: one 64-bit word, even if the ring has fewer slots.
 pub(crate) const MIN_MARKS: usize = BITS;
 
-/// The marks of a stage; empty until [`make`](Self::make) is called.
+/// The marks of a stage: a set bit for each event that it withholds. Empty until [`make`](Self::make) is
+/// called.
 #[derive(Debug, Default)]
 pub(crate) struct Marks(OnceLock<Words>);
 

@@ -1,10 +1,10 @@
 //! Shared metadata that the processes of a pipeline record next to its memory: how many events were dropped,
 //! how the producer and each stage run, and which cores were chosen for them.
 //!
-//! This metadata is called the notes. They hold the number of dropped events and the producer's `Role`, plus
-//! a `Role` and a core for each progress word, and then the number of replayed events. Zero means that
-//! nothing is recorded. A process records roles and cores only while no other process has the segment open,
-//! so these operations need no memory ordering.
+//! It holds the number of dropped events and the producer's `Role`, plus a `Role` and a core for each
+//! progress word, and then the number of replayed events. Zero means that nothing is recorded. A process
+//! records roles and cores only while no other process has the segment open, so these operations need no
+//! memory ordering.
 
 use std::fmt;
 
@@ -53,7 +53,8 @@ impl fmt::Display for Role {
     }
 }
 
-/// The notes of a pipeline. A single-process pipeline has none: writes do nothing, and reads find nothing.
+/// The metadata that the processes of a pipeline share. A single-process pipeline has none: writes do
+/// nothing, and reads find nothing.
 #[derive(Clone, Copy, Debug)]
 pub struct Notes<'a>(&'a [Tally]);
 

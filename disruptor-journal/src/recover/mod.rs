@@ -1,11 +1,11 @@
 //! Reads a journal's files: finds the end of its chain of frames, and distinguishes a torn tail from damage.
 //!
 //! A frame continues the chain if it has the next sequence and its epoch isn't lower than the previous
-//! frame's. Any data after the end of the chain is a *torn tail*, unless it contains an intact frame which
+//! frame's. Any data after the end of the chain is a torn tail, unless it contains an intact frame which
 //! proves that durable data is missing. A frame proves this if its head records a durable sequence beyond the
 //! end of the chain. A frame with a later epoch also proves it, because an epoch begins only after its
-//! opening mark is durable. So does a progress file that is beyond the end of the chain. In all these cases the
-//! journal has *damage*, and no file is changed.
+//! opening mark is durable. So does a progress file that is beyond the end of the chain. In all these cases
+//! the journal has damage, and no file is changed.
 
 mod index;
 pub(crate) mod index_file;

@@ -1,4 +1,4 @@
-//! Short pauses between polls, like the pauses in a stage's own loop. The code calls such a pause a `rest`.
+//! Short pauses between polls, like the pauses in a stage's own loop.
 
 use std::time::{Duration, Instant};
 

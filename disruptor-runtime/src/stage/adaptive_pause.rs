@@ -1,5 +1,4 @@
-//! Short pauses that let events accumulate, which can raise throughput at high event rates. The code calls
-//! such a pause a `rest`, and a stream with a high event rate `dense`.
+//! Short pauses that let events accumulate, which can raise throughput at high event rates.
 //!
 //! If a stage polls after every few events, each poll takes the cache lines of the polled word and of the
 //! slots away from the writing thread. Both threads then run in lockstep, and each event costs a cache line
@@ -32,8 +31,8 @@ pub(crate) struct Source {
     least: i64,
     /// If true, the stage pauses only after a batch that it found on its first poll.
     at_once: bool,
-    /// The minimum rate at which the stage tries pausing, in events per second. At lower rates, cache line
-    /// transfers aren't a bottleneck.
+    /// The minimum rate of a dense stream, at which the stage tries pausing, in events per second. At lower
+    /// rates, cache line transfers aren't a bottleneck.
     dense: f64,
     /// The minimum speed-up that pauses must achieve.
     gain: f64,
