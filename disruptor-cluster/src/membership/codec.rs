@@ -1,8 +1,4 @@
 //! The layout of SWIM packets inside [gossip](super::packet::Kind::Gossip).
-//!
-//! SWIM is the gossip protocol by which nodes find each other and detect failures. The library `foca`
-//! implements it. A *record* here is one encoded header or member. A node's *incarnation* is a counter that
-//! it raises to refute a report that it has failed.
 
 use bytes::{Buf, BufMut};
 use foca::{Header, Member};
@@ -41,8 +37,7 @@ fn put_if_fits(mut packet: impl BufMut, record: &[u8]) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Decodes one record from the front of `packet`. The gossip library `foca` always passes a packet as one
-/// contiguous buffer, so `chunk` returns all of it.
+/// `foca` always passes a packet as one contiguous buffer, so `chunk` returns all of it.
 fn take_from<T: DeserializeOwned>(mut packet: impl Buf) -> Result<T, Refused> {
     let mut rest = packet.chunk();
     let record = take(&mut rest)?;

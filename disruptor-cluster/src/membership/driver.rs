@@ -1,7 +1,4 @@
 //! Runs a node with a real socket, thread and clock.
-//!
-//! A `Node` is the gossip protocol's state, and does no I/O. A *seed* is a configured address at which the
-//! node looks for its cluster. A *revision* is a counter that rises with each change.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,7 +20,6 @@ const MAX_SLEEP: Duration = Duration::from_millis(100);
 
 /// A member's state, and when this node first saw it.
 struct Seen {
-    /// A random number that identifies the member's process, so a restart changes it.
     session: u64,
     state: State,
     since: SystemTime,
@@ -55,8 +51,7 @@ pub(super) struct Inner {
 }
 
 impl Inner {
-    /// Compares the members and their pipelines with what the last call saw. If anything has changed, this
-    /// raises `revision` and returns true.
+    /// Raises `revision` and returns true if the members or their pipelines have changed since the last call.
     fn observe_members(&mut self) -> bool {
         let mut changed = self.observe_pipelines();
         let now = SystemTime::now();
@@ -111,7 +106,6 @@ impl Inner {
         changed
     }
 
-    /// Returns all members, including this node, sorted by name.
     pub(super) fn members(&self) -> Members {
         let mut list = Vec::with_capacity(self.seen.len() + 1);
         let own = self.node.identity();
@@ -127,8 +121,7 @@ impl Inner {
             pipelines: Arc::clone(own_list.pipelines()),
         });
         for (node, state) in self.node.others() {
-            // This node's copy of the other node's details and pipelines. It is missing or empty until it is
-            // fetched.
+            // The copy is missing or empty until it is fetched.
             let copy = self.node.copies().get(node.session);
             list.push(Member {
                 name: node.name.to_string(),
@@ -144,8 +137,7 @@ impl Inner {
         Members { revision: self.revision, list }
     }
 
-    /// Takes the node's outgoing packets, and returns them as datagrams, which are encrypted if the node has
-    /// a secret. A packet that must not be sent, or can't be encrypted, is dropped and counted as unsent.
+    /// A packet that must not be sent, or can't be encrypted, is dropped and counted as unsent.
     fn take_datagrams(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         let mut datagrams = Vec::new();
         for (address, packet) in self.node.take_outgoing() {
@@ -183,7 +175,6 @@ impl Shared {
         lock(&self.inner)
     }
 
-    /// Waits until something may have changed.
     pub(super) fn wait_for_change<'a>(
         &self,
         inner: MutexGuard<'a, Inner>,
@@ -212,7 +203,6 @@ impl Shared {
         result
     }
 
-    /// Sends the datagrams, and then takes the lock to count them.
     fn send_datagrams(&self, datagrams: &[(SocketAddr, Vec<u8>)]) {
         let mut sent = 0;
         let mut bytes = 0;
@@ -234,7 +224,6 @@ impl Shared {
         traffic.unsent += unsent;
     }
 
-    /// Receives packets and runs the node's timers until it is stopped.
     pub(super) fn run(&self) {
         // This holds any packet, since the setting `packet_size` is at most 1,400 bytes.
         let mut buffer = [0; 2_048];
@@ -252,12 +241,10 @@ impl Shared {
         })
     }
 
-    /// Waits up to `limit` for one datagram, and handles it.
     fn receive(&self, buffer: &mut [u8], limit: Duration) {
         let received = self.socket.set_read_timeout(Some(limit)).and_then(|()| self.socket.recv_from(buffer));
         match received {
             Ok((length, source)) => self.handle_datagram(&buffer[..length], source),
-            // Nothing has arrived.
             Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
             // Some operating systems report here that an earlier packet was undeliverable. Ignore the error,
             // but pause, so that a lasting one causes no busy loop.
@@ -265,7 +252,6 @@ impl Shared {
         }
     }
 
-    /// Decrypts and handles a received datagram, and counts it as accepted or refused.
     fn handle_datagram(&self, datagram: &[u8], source: SocketAddr) {
         self.update_and_send(|inner, now| {
             let packet = inner.seal.open(datagram);
@@ -280,15 +266,14 @@ impl Shared {
     }
 }
 
-/// Resolves a seed's addresses. This can take seconds with a slow DNS server.
+/// This can take seconds with a slow DNS server.
 pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
     let wrong = |reason: String| Error::Seed { seed: seed.into(), reason };
     let addresses: Vec<_> = seed.to_socket_addrs().map_err(|error| wrong(error.to_string()))?.collect();
     if addresses.is_empty() { Err(wrong("it has no address".into())) } else { Ok(addresses) }
 }
 
-/// Looks up the addresses of `seeds`, the hosts through which the node joins its cluster. Repeats the lookup
-/// after each `interval` while the node is searching for peers.
+/// Resolves the seeds, and does so again after each `interval` while the node is searching for peers.
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {
@@ -308,7 +293,6 @@ pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: 
     }
 }
 
-/// Returns the addresses of all seeds that resolve, and the error of the last seed that doesn't.
 fn resolve_all(seeds: &[String]) -> (Vec<SocketAddr>, Option<Error>) {
     let mut found = Vec::new();
     let mut seed_error = None;
@@ -321,7 +305,6 @@ fn resolve_all(seeds: &[String]) -> (Vec<SocketAddr>, Option<Error>) {
     (found, seed_error)
 }
 
-/// Waits until `interval` has passed and the node is searching for peers, or until the node is stopped.
 fn wait_for_next_lookup<'a>(
     shared: &Shared,
     mut inner: MutexGuard<'a, Inner>,

@@ -1,7 +1,4 @@
 //! A running node.
-//!
-//! A `Node` is the state of the gossip protocol. A *seed* is an address at which the node looks for its
-//! cluster. A `Seal` encrypts and decrypts packets with the secrets.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -42,8 +39,8 @@ impl Membership {
             Some(address) => address,
             None => socket.local_addr().map_err(cannot_listen)?,
         };
-        // After a restart, other nodes may know this node's name from its earlier run too. They prefer the
-        // higher `generation`, so take it from the clock.
+        // Other nodes may still know this node's identity from before a restart. They prefer the higher
+        // `generation`, so take it from the clock.
         let generation = unix_millis();
         let rng =
             SmallRng::try_from_rng(&mut SysRng).map_err(|error| cannot_listen(io::Error::other(error)))?;
@@ -55,8 +52,6 @@ impl Membership {
         let shared = Arc::new(Shared::new(socket, node, seal));
 
         let thread = spawn_threads(&shared, seeds, lookup_interval).map_err(cannot_listen)?;
-        // Remember any address outside loopback. Other machines can reach it, so `set_secrets` must then
-        // refuse to remove the last secret.
         let exposed_address = [bind, address].into_iter().find(|address| !address.ip().is_loopback());
         Ok(Self { shared, address, exposed_address, thread: Some(thread) })
     }
@@ -90,7 +85,6 @@ impl Membership {
     /// Returns the reason why this node hasn't been able to join its seeds' cluster so far.
     pub fn problem(&self) -> Option<Error> {
         let inner = self.shared.lock();
-        // A node is searching if it knows no other member, was declared dead, or has a name that is taken.
         if inner.node.is_searching() { inner.node.join_problem().cloned() } else { None }
     }
 
@@ -126,7 +120,6 @@ impl Membership {
         self.shared.update_and_send(|inner, _| inner.node.introduce(addresses));
     }
 
-    /// Fails if this node has no secret, and one of `addresses` isn't on loopback.
     fn check_secret_or_loopback(&self, addresses: &[SocketAddr]) -> Result<(), Error> {
         let has_secret = self.shared.lock().seal.encrypts();
         if !has_secret && let Some(&address) = addresses.iter().find(|address| !address.ip().is_loopback()) {
@@ -186,8 +179,7 @@ fn unix_millis() -> u64 {
     u64::try_from(elapsed.as_millis()).unwrap_or(0)
 }
 
-/// Starts the thread that looks up the seeds, if there are any, and the thread that gossips. Returns the
-/// latter.
+/// Returns the thread that gossips.
 fn spawn_threads(
     shared: &Arc<Shared>,
     seeds: Vec<String>,
@@ -210,7 +202,6 @@ fn take_join_result(node: &mut Node, attempts: &mut Vec<u64>) -> Option<Result<(
     let mut index = 0;
     while index < attempts.len() {
         match node.take_attempt_result(attempts[index]) {
-            // This attempt is still running.
             None => index += 1,
             Some(Ok(())) => return Some(Ok(())),
             Some(Err(error)) => {

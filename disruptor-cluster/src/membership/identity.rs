@@ -1,5 +1,4 @@
-//! A node's identity in the gossip protocol, which the library `foca` implements. It consists of the node's
-//! name, and a *generation* that orders the identities with that name.
+//! A node's identity in the gossip protocol.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::SocketAddr;
@@ -8,8 +7,9 @@ use std::sync::Arc;
 /// The identity of a node. It changes at each start, and after other nodes have declared the node dead.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Identity {
-    /// A random number, drawn at the start and by `change_session`. It is the first field, so that most
-    /// comparisons don't need the other fields.
+    /// A random number that identifies the node's process, and to which packets are addressed. It is drawn at
+    /// the start and by `change_session`. It is the first field, so that most comparisons don't need the
+    /// others.
     pub(super) session: u64,
     /// Orders the identities with the same name: the newest wins.
     pub(super) generation: u64,
@@ -33,8 +33,7 @@ impl Identity {
         self.successor_above(self.generation)
     }
 
-    /// Returns the next identity of the same process, with a generation above both `self.generation` and
-    /// `generation`. Among identities with the same name, all nodes prefer the highest generation.
+    /// Like `successor`, with a generation above `generation` too.
     pub(super) fn successor_above(&self, generation: u64) -> Self {
         Self { generation: self.generation.max(generation) + 1, left: false, ..self.clone() }
     }
@@ -61,8 +60,7 @@ impl foca::Identity for Identity {
         self.name_hash
     }
 
-    /// Whether this identity replaces `other`, which has the same name. The later generation wins, and the
-    /// random session breaks a tie.
+    /// The random session breaks a tie.
     fn win_addr_conflict(&self, other: &Self) -> bool {
         (self.generation, self.session) > (other.generation, other.session)
     }

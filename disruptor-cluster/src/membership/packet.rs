@@ -12,9 +12,6 @@
 //! SWIM's messages, lists, and requests for lists are encoded as postcard. Elsewhere, numbers are big-endian,
 //! and records and strings have a one-byte length prefix. A reader skips unknown bytes at the end of a
 //! record, so later releases can add fields without a new format.
-//!
-//! A *session* is a random number that identifies one run of a node, and has nothing to do with a service's
-//! sessions. A *greeting* is a hello, or the welcome that answers it. A *record* is a group of fields.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -104,20 +101,18 @@ pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_vec(value).expect("postcard encodes these types")
 }
 
-/// Reads a value that `encode` has written.
 pub(super) fn take<'a, T: Deserialize<'a>>(packet: &mut &'a [u8]) -> Result<T, Refused> {
     let (value, rest) = postcard::take_from_bytes(packet).map_err(|_| Refused::Malformed)?;
     *packet = rest;
     Ok(value)
 }
 
-/// Writes a length-prefixed record or string.
+/// Writes a string or a record, which is a group of fields, with a length prefix.
 fn put_record(packet: &mut Vec<u8>, record: &[u8]) {
     packet.push(u8::try_from(record.len()).expect("names, addresses and versions have limits"));
     packet.extend(record);
 }
 
-/// Reads a length-prefixed record or string.
 fn take_record<'a>(packet: &mut &'a [u8]) -> Result<&'a [u8], Refused> {
     let length = packet.try_get_u8()?.into();
     let (record, rest) = packet.split_at_checked(length).ok_or(Refused::Malformed)?;
@@ -181,7 +176,8 @@ pub(super) struct Greeting {
     pub(super) namesake: Option<Namesake>,
 }
 
-/// A node that the sender of a welcome already knows under the receiver's name.
+/// An identity that the sender of a welcome already knows under the receiver's name: a different node, or the
+/// receiver before a restart.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Namesake {
     pub(super) node: Identity,
@@ -206,7 +202,6 @@ impl Greeting {
         content
     }
 
-    /// Decodes the content of a hello or a welcome.
     pub(super) fn read(mut content: &[u8]) -> Result<Self, Refused> {
         let content = &mut content;
         let token = content.try_get_u64()?;

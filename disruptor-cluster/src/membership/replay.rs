@@ -1,7 +1,7 @@
 //! Rejects replayed packets.
 //!
-//! A *session* is a random number that identifies one run of a node. A packet names the sessions of its
-//! sender and its receiver, and has a counter that the sender raises with each packet.
+//! A packet names the sessions of its sender and its receiver, and has a counter that the sender raises with
+//! each packet.
 
 use std::collections::HashMap;
 

@@ -1,8 +1,7 @@
 //! Encrypts packets, and proves that they come from a node with the same secret.
 //!
-//! A *packet* is a byte that names its format, and its content. To *seal* it is to wrap it in a *datagram*:
-//! `MAGIC`, the mode (`PLAIN` or `ENCRYPTED`), the format, and then either the plain content, or a nonce and
-//! the encrypted content with its authentication tag.
+//! A datagram consists of `MAGIC`, the mode (`PLAIN` or `ENCRYPTED`), the packet's format, and then either
+//! its plain content, or a nonce and the encrypted content with its authentication tag.
 
 use chacha20poly1305::aead::{Aead, KeyInit, Payload};
 use chacha20poly1305::{Key, XChaCha20Poly1305, XNonce};
@@ -94,7 +93,7 @@ impl Seal {
                 let decrypt = |cipher: &XChaCha20Poly1305| {
                     cipher.decrypt(&XNonce::from(nonce), Payload { msg: sealed, aad: &head }).ok()
                 };
-                // Try each key. While the secret is being rotated, the sender may encrypt with any of them.
+                // While the secret is being rotated, the sender may encrypt with any of them.
                 self.ciphers.iter().find_map(decrypt).ok_or(Refused::Unreadable)?
             }
             _ => return Err(Refused::Unreadable),

@@ -3,9 +3,6 @@
 //! Each node numbers the changes to its pipeline list. Other nodes receive the latest change number by
 //! gossip, and request the changes that they are missing. A change therefore costs each node two small
 //! packets. A joining node fetches the list in chunks.
-//!
-//! `OwnList` is this node's own list, and `ListCopy` is its copy of another node's list. The node with the
-//! copy sends an `Ask`, and gets a `Part` in response. The module has nothing to do with durable services.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -110,12 +107,10 @@ impl OwnList {
             return Err(Error::TooMany { name, limit: MAX_PIPELINES });
         }
         self.assign_next_change_number(&name);
-        // If a reader still holds the list, `make_mut` clones it, and the reader keeps the old version.
         Arc::make_mut(&mut self.pipelines).insert(name, pipeline);
         Ok(true)
     }
 
-    /// Gives a pipeline the next change number, in place of its previous one.
     fn assign_next_change_number(&mut self, name: &str) {
         self.last_change += 1;
         if let Some(previous) = self.change_by_name.insert(name.to_owned(), self.last_change) {
@@ -136,8 +131,7 @@ impl OwnList {
         true
     }
 
-    /// Encodes the reply to a node that is copying this list. The reply, called a part, has the changes that
-    /// the copy lacks, as many as fit into `room` bytes.
+    /// Encodes the changes that the asking node's copy lacks, as many as fit into `room` bytes.
     pub(super) fn encode_part(&self, ask: Ask, room: usize) -> Vec<u8> {
         let has_missed_removal = ask.last_removal != self.last_removal;
         // A removal leaves nothing that could be sent. So a copy that has missed a removal starts again at 0,
@@ -201,18 +195,15 @@ impl ListCopy {
         &self.pipelines
     }
 
-    /// Returns the number of the last change that the copy has.
     pub(super) fn copied_until(&self) -> u64 {
         self.copied_until
     }
 
-    /// Returns what to ask for next.
     pub(super) fn next_ask(&self) -> Ask {
         Ask { copied_until: self.copied_until, last_removal: self.last_removal }
     }
 
-    /// Updates this copy of another node's list with a `part` that the node has sent. The part must either
-    /// start the copy over, or begin where the copy ends. Any other part is ignored.
+    /// Ignores a part that neither starts the copy over nor begins where the copy ends.
     pub(super) fn apply(&mut self, mut content: &[u8]) -> Result<Applied, Refused> {
         let part: Part = take(&mut content)?;
         if self.starts_over_with(&part) {

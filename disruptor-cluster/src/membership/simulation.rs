@@ -1,7 +1,4 @@
 //! Clusters in a simulated network, with simulated time.
-//!
-//! A node's *number* is its index in `Network::nodes`, and determines its address. A node's own clock is the
-//! network's time minus the node's `clock_lag`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -29,7 +26,8 @@ enum Event {
     Packet { from: usize, to: usize, packet: Vec<u8> },
 }
 
-/// Nodes, and the packets between them. The seed decides everything that happens.
+/// Nodes, and the packets between them. The seed decides everything that happens. A node's number is its
+/// index in `nodes`, and determines its address.
 struct Network {
     nodes: Vec<Node>,
     /// Scheduled events, ordered by time, then by insertion.
@@ -59,7 +57,6 @@ fn address(number: usize) -> SocketAddr {
     SocketAddr::new(Ipv4Addr::new(10, 0, high, low).into(), 7_946)
 }
 
-/// Returns the node at an address.
 fn node_at(address: SocketAddr) -> usize {
     let IpAddr::V4(ip) = address.ip() else { unreachable!("all have IPv4") };
     let [_, _, high, low] = ip.octets();
@@ -159,7 +156,6 @@ impl Network {
         (0..count).for_each(|number| self.schedule_timers(number));
     }
 
-    /// Schedules an event. The counter `self.events_scheduled` orders events that have the same time.
     fn schedule(&mut self, at: Duration, event: Event) {
         self.events_scheduled += 1;
         self.events.insert((at, self.events_scheduled), event);
@@ -194,7 +190,6 @@ impl Network {
         self.schedule_timers(from);
     }
 
-    /// Advances the simulated time by `time`, and handles the events that are due until then.
     fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while let Some(entry) = self.events.first_entry()
@@ -209,7 +204,6 @@ impl Network {
         self.now = end;
     }
 
-    /// Runs a node's timers, unless the node is dead or they were rescheduled.
     fn run_timers(&mut self, number: usize) {
         // Rescheduling doesn't cancel the old event, so that event still arrives here.
         let is_rescheduled = self.timers_due_at[number] != self.now;
@@ -225,7 +219,6 @@ impl Network {
         self.send_and_reschedule(number);
     }
 
-    /// Hands a packet to the node `to`, unless that node is dead.
     fn deliver(&mut self, from: usize, to: usize, packet: &[u8]) {
         if self.dead[to] {
             return;
@@ -247,7 +240,6 @@ impl Network {
         self.now - begin
     }
 
-    /// Replays recorded packets.
     fn replay(&mut self, packets: &[(usize, usize, Vec<u8>)]) {
         for (from, to, packet) in packets {
             self.schedule(self.now, Event::Packet { from: *from, to: *to, packet: packet.clone() });

@@ -1,7 +1,7 @@
 //! The application's handle of a replicated stream, and the commands that it sends to the node.
 //!
-//! The *node* is what replicates the stream on this server. It runs on another thread, reads the commands
-//! from a queue, and publishes its `Status` and `Details`.
+//! The node runs on another thread, reads the commands from a queue, and publishes its `Status` and
+//! `Details`.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -1,8 +1,4 @@
-//! Repairs a damaged replica from another one. Everything here
-//! waits for the disk.
-//!
-//! A `Salvage` reads what is left of a damaged journal. A `Gap` is a damaged part of that journal, and a
-//! `Patch` fills the gap with events from another replica.
+//! Repairs a damaged replica from another one. Everything here waits for the disk.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -38,7 +34,6 @@ impl Part {
         }
     }
 
-    /// Returns the part's journal, if it has one.
     pub(crate) fn journal(&self, stream: &Path) -> Option<PathBuf> {
         match self {
             Self::Events => Some(stream.join("journal")),

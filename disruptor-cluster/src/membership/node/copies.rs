@@ -1,9 +1,7 @@
 //! Keeps a local copy of each other node's list of pipelines.
 //!
 //! Each node numbers the changes to its list, and gossips the latest *change number*. A node whose copy is
-//! behind requests the missing changes, and gets them in *parts* of one packet each. A *session* is the
-//! random id of a node's process, and a *round* is one gossip interval. *The library* is `foca`, which
-//! implements the gossip protocol SWIM.
+//! behind requests the missing changes, and gets them one packet at a time.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -59,7 +57,6 @@ pub(super) struct Change {
 }
 
 impl Invalidates for Change {
-    /// Whether this broadcast makes `other` obsolete, so that the library stops spreading `other`.
     fn invalidates(&self, other: &Self) -> bool {
         self.session == other.session && self.last_change >= other.last_change
     }
@@ -69,8 +66,7 @@ impl BroadcastHandler<Identity> for ChangeNumbers {
     type Key = Change;
     type Error = Refused;
 
-    /// Handles a broadcast that says that a node's pipeline list has changed. Returns the change if it should
-    /// be gossiped further. Returns `None` for an old change or an unknown node.
+    /// Returns the change if it should be gossiped further.
     fn receive_item(&mut self, mut item: &[u8], _: Option<&Identity>) -> Result<Option<Change>, Refused> {
         let change: Change = take(&mut item)?;
         let is_new = self.lock().record(change.session, change.last_change);
@@ -79,12 +75,10 @@ impl BroadcastHandler<Identity> for ChangeNumbers {
 }
 
 impl Latest {
-    /// Makes a node known, with no change yet, unless it is known already.
     fn add_node(&mut self, session: u64) {
         self.by_session.entry(session).or_insert(0);
     }
 
-    /// Records `last_change`, the number of the latest change to the pipeline list of the node `session`.
     /// Returns false if the node is unknown, or the number isn't new.
     fn record(&mut self, session: u64, last_change: u64) -> bool {
         let Some(recorded) = self.by_session.get_mut(&session) else { return false };
@@ -92,7 +86,6 @@ impl Latest {
             return false;
         }
         *recorded = last_change;
-        // The next round of gossip requests the changes from these nodes.
         self.changed_sessions.push(session);
         true
     }
@@ -141,7 +134,6 @@ impl Copies {
         self.revision
     }
 
-    /// Starts copying the pipeline list of a node that has joined or rejoined. `session` identifies the node.
     pub(super) fn start_copying_pipelines(&mut self, session: u64) {
         self.lists.entry(session).or_default();
         self.change_numbers.lock().add_node(session);
@@ -150,20 +142,17 @@ impl Copies {
         self.record_change_number(session, FIRST_CHANGE);
     }
 
-    /// Records the latest change number that a node reports.
     pub(super) fn record_change_number(&mut self, session: u64, last_change: u64) {
         self.change_numbers.lock().record(session, last_change);
     }
 
-    /// Schedules a request to the node `session` if the local copy of its pipeline list lacks the change
-    /// number `last_change`. This applies even if an earlier request for that change was given up.
+    /// Schedules a request if the copy lacks `last_change`, even if an earlier request for it was given up.
     pub(super) fn request_if_behind(&mut self, session: u64, last_change: u64, now: Duration) {
         if self.lists.get(&session).is_some_and(|copy| copy.copied_until() < last_change) {
             self.requests.entry(session).or_insert(Request { send_at: now, unanswered_tries: 0 });
         }
     }
 
-    /// Returns the nodes to which a request is due, but no more than one round may ask.
     fn due_sessions(&self, now: Duration) -> Vec<u64> {
         let due = self.requests.iter().filter(|(_, request)| request.send_at <= now);
         due.map(|(session, _)| *session).take(MAX_REQUESTS_PER_ROUND).collect()
@@ -177,7 +166,6 @@ impl Copies {
         self.last_announced = 0;
     }
 
-    /// Drops the copies of nodes that this one no longer knows.
     pub(super) fn forget_all_but(&mut self, known: &HashSet<u64>) {
         self.lists.retain(|session, _| known.contains(session));
         self.change_numbers.lock().by_session.retain(|session, _| known.contains(session));
@@ -192,14 +180,12 @@ impl Copies {
 }
 
 impl Node {
-    /// Announces this node's latest change, and requests the changes of other nodes.
     pub(super) fn exchange_pipeline_changes(&mut self) {
         self.announce_change();
         self.schedule_requests();
         self.send_due_requests();
     }
 
-    /// Broadcasts the number of this node's latest change, unless it has done so already.
     fn announce_change(&mut self) {
         let last_change = self.own_list.last_change();
         if self.copies.last_announced < last_change {
@@ -210,7 +196,6 @@ impl Node {
         }
     }
 
-    /// Schedules a request to each node that has announced a new change since the last round.
     fn schedule_requests(&mut self) {
         let sessions = std::mem::take(&mut self.copies.change_numbers.lock().changed_sessions);
         for session in sessions {
@@ -242,13 +227,11 @@ impl Node {
         }
     }
 
-    /// Returns a node's address, or `None` if the node is down or unknown.
     fn address_if_up(&self, session: u64) -> Option<SocketAddr> {
         let member = self.swim.iter_members().find(|member| member.id().session == session)?;
         Some(member.id().address)
     }
 
-    /// If a request to the node `session` is pending, asks that node for the next part of its pipeline list.
     fn request_next_part(&mut self, session: u64, address: SocketAddr) {
         let Some(copy) = self.copies.lists.get(&session) else { return };
         let Some(request) = self.copies.requests.get_mut(&session) else { return };
@@ -265,7 +248,6 @@ impl Node {
         self.send(Kind::AskPipelines, session, address, &ask);
     }
 
-    /// Responds to a request for the changes of this node's pipeline list, with as many as fit into a packet.
     pub(super) fn handle_ask_pipelines(
         &mut self,
         head: &Head,
@@ -278,7 +260,6 @@ impl Node {
         Ok(())
     }
 
-    /// Applies a part of another node's pipeline list, and requests the next part if there is one.
     pub(super) fn handle_pipelines(
         &mut self,
         head: &Head,

@@ -6,15 +6,6 @@
 //!    address too. A response means that the name is taken. Without a response, the joining node assumes that
 //!    the entry is its own, from before a restart.
 //! 3. The joining node announces itself, and copies the member list.
-//!
-//! | term | meaning |
-//! |---|---|
-//! | seed | a configured address to join. In an attempt, the node whose member list is copied |
-//! | token | the random id of an attempt. Each response repeats the token of its request |
-//! | namesake | another identity with this node's name: a different node, or this one before a restart |
-//! | session | a random id of a node's process, to which packets are addressed |
-//! | generation | orders the identities with the same name. All nodes prefer the highest |
-//! | `swim` | the library for SWIM, the gossip protocol |
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -53,7 +44,7 @@ const START_OF_LIST: u64 = 0;
 /// The cursor with which a part of the list of nodes says that no part follows.
 const END_OF_LIST: u64 = 0;
 
-/// An attempt to join the cluster.
+/// An attempt to join the cluster. A random token identifies it, and each response repeats that token.
 pub(super) struct Attempt {
     address: SocketAddr,
     step: Step,
@@ -89,7 +80,6 @@ struct ListPart {
 }
 
 impl Node {
-    /// Returns why the node has failed to join its cluster.
     pub(in crate::membership) fn join_problem(&self) -> Option<&Error> {
         self.join_problem.as_ref()
     }
@@ -124,7 +114,6 @@ impl Node {
         self.start_attempt(address, Step::Greet, None)
     }
 
-    /// Starts an attempt at `step`, sends its first request, and returns its token.
     fn start_attempt(&mut self, address: SocketAddr, step: Step, deadline: Option<Duration>) -> u64 {
         let token = self.rng.random();
         let attempt = Attempt { address, step, resend_at: self.now, began: self.now, deadline };
@@ -138,12 +127,10 @@ impl Node {
         self.attempt_results.remove(&token)
     }
 
-    /// Returns whether a result is ready for a waiting caller.
     pub(in crate::membership) fn has_attempt_results(&self) -> bool {
         !self.attempt_results.is_empty()
     }
 
-    /// Cancels an attempt whose caller has stopped waiting.
     pub(in crate::membership) fn abandon_attempt(&mut self, token: u64) {
         self.attempts.remove(&token);
         self.attempt_results.remove(&token);
@@ -161,7 +148,6 @@ impl Node {
         }
     }
 
-    /// Stores an attempt's error as the `join_problem`, if the node is still searching for other nodes.
     fn note_failed_attempt(&mut self, error: &Error) {
         if !self.is_searching() {
             return;
@@ -174,8 +160,6 @@ impl Node {
         self.join_problem = Some(error.clone());
     }
 
-    /// Retries unanswered requests, and does the periodic work that is due: it searches for other nodes,
-    /// greets a node that is down, drops stale pipeline lists, and copies the member list of a random node.
     pub(super) fn maintain_member_list(&mut self) {
         let due = self.attempts.iter().filter(|(_, attempt)| attempt.resend_at <= self.now);
         let due_tokens: Vec<u64> = due.map(|(token, _)| *token).collect();
@@ -187,7 +171,6 @@ impl Node {
             self.next_search = self.now + interval;
             self.search_for_others();
         }
-        // A node that is listed as down may only have been cut off. Greeting it heals such a partition.
         if self.next_heal <= self.now {
             self.next_heal = self.now + interval * HEAL_INTERVALS;
             self.greet_random_down_node();
@@ -199,7 +182,6 @@ impl Node {
         }
     }
 
-    /// Greets the seeds, and up to three random nodes that aren't down.
     fn search_for_others(&mut self) {
         let mut addresses = self.seeds.clone();
         for _ in 0..3 {
@@ -223,23 +205,19 @@ impl Node {
         }
     }
 
-    /// Greets the nodes at these addresses, if this node is a member.
     pub(in crate::membership) fn introduce(&mut self, addresses: Vec<SocketAddr>) {
         if self.standing == Standing::Member {
             self.greet(addresses);
         }
     }
 
-    /// Drops this node's copies of the pipeline lists of nodes that it no longer knows. Each node advertises
-    /// such a list, and the copies are stored by session, the id of the node's process.
     fn forget_pipeline_lists_of_unknown_nodes(&mut self) {
         let mut known: HashSet<u64> = self.others().map(|(node, _)| node.session).collect();
         known.insert(self.identity().session);
         self.copies.forget_all_but(&known);
     }
 
-    /// Begins to copy the member list of a random peer, in case this node has missed some gossip. Does
-    /// nothing unless this node is a member.
+    /// Begins to copy the member list of a random peer, in case this node has missed some gossip.
     fn sync_members(&mut self) {
         let count = self.swim.num_members();
         if self.standing != Standing::Member || count == 0 {
@@ -249,11 +227,9 @@ impl Node {
         let peer = self.swim.iter_members().nth(chosen).map(|member| member.id().clone());
         let Some(peer) = peer else { return };
         let deadline = Some(self.now + self.settings.probe_interval * SYNC_TIMEOUT_INTERVALS);
-        // Copying a member list is the last step of an attempt to join, so start an attempt at that step.
         self.start_attempt(peer.address, Step::CopyMembers { seed: peer, cursor: START_OF_LIST }, deadline);
     }
 
-    /// Returns the address of a random node that satisfies `fits`.
     fn random_other_address(&mut self, fits: impl Fn(&Member<Identity>) -> bool) -> Option<SocketAddr> {
         let count = self.other_swim_members().filter(|member| fits(member)).count();
         if count == 0 {
@@ -264,8 +240,7 @@ impl Node {
         Some(member.id().address)
     }
 
-    /// Begins an attempt to join each of these addresses, with a timeout of three probe intervals. Skips this
-    /// node's own address, and any address to which an attempt is already in progress.
+    /// Begins an attempt at each address, except this node's own and those that have one already.
     fn greet(&mut self, mut addresses: Vec<SocketAddr>) {
         addresses.sort_unstable();
         addresses.dedup();
@@ -292,20 +267,17 @@ impl Node {
                 let address = attempt.address;
                 self.send_hello(token, address);
             }
-            // The cluster knows a `namesake`, a node with this node's name, but it has answered none of the
-            // hellos. Assume that the namesake was this node before a restart, and enter in its place.
+            // The namesake has answered none of the hellos. Assume that it was this node before a restart.
             Step::CheckNamesake { seed, namesake, hellos_sent } if *hellos_sent == MAX_NAMESAKE_HELLOS => {
                 let seed = seed.clone();
                 let generation = namesake.generation;
                 self.enter(token, seed, Some(generation));
             }
-            // Ask the namesake whether it is still running.
             Step::CheckNamesake { namesake, hellos_sent, .. } => {
                 *hellos_sent += 1;
                 let address = namesake.address;
                 self.send_hello(token, address);
             }
-            // Ask the seed for the part of its member list that follows `cursor`.
             Step::CopyMembers { seed, cursor } => {
                 let session = seed.session;
                 let address = seed.address;
@@ -345,7 +317,6 @@ impl Node {
         Ok(())
     }
 
-    /// Whether this node responds to a hello from `sender`.
     fn may_welcome(&self, sender: &Identity) -> bool {
         let has_same_name = sender.name_hash == self.identity().name_hash;
         match self.standing {
@@ -357,14 +328,11 @@ impl Node {
         }
     }
 
-    /// Returns the member that this node knows under the name of `node`, if any.
     fn namesake_of(&self, node: &Identity) -> Option<Namesake> {
         let member = self.other_swim_members().find(|member| member.id().name_hash == node.name_hash)?;
         Some(Namesake { node: member.id().clone(), is_active: member.state() != foca::State::Down })
     }
 
-    /// Handles the response to a hello. The attempt fails if the two nodes have the same name or are
-    /// incompatible, and otherwise goes on.
     pub(super) fn handle_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
@@ -400,7 +368,6 @@ impl Node {
     /// Enters the cluster of the node that has sent `welcome`, unless this node's name needs a check first.
     fn enter_or_check_name(&mut self, welcome: Greeting) {
         let Greeting { token, node: seed, namesake, .. } = welcome;
-        // A namesake is a process that the cluster knows under this node's name.
         let Some(Namesake { node: namesake, is_active }) = namesake else {
             return self.enter(token, seed, None);
         };
@@ -429,7 +396,6 @@ impl Node {
         self.standing == Standing::Member && (has_peers || started_first)
     }
 
-    /// Checks that this node can exchange packets with the node at `address`, which has sent the welcome.
     fn check_compatible(&self, welcome: &Greeting, address: SocketAddr) -> Result<(), Error> {
         if welcome.format != self.settings.format {
             return Err(Error::Format { address, theirs: welcome.format, ours: self.settings.format });
@@ -441,7 +407,6 @@ impl Node {
         Ok(())
     }
 
-    /// Enters the cluster through the member `seed`, and begins to copy that member's list of nodes.
     fn enter(&mut self, token: u64, seed: Identity, generation_to_outrank: Option<u64>) {
         self.become_member(generation_to_outrank);
         self.announce_to(&seed);
@@ -450,8 +415,7 @@ impl Node {
         self.continue_attempt(token);
     }
 
-    /// Makes this node a member, with a generation above `generation_to_outrank` if that is given. Among the
-    /// identities with one name, the other nodes prefer the highest generation.
+    /// Makes this node a member, with a generation above `generation_to_outrank` if that is given.
     fn become_member(&mut self, generation_to_outrank: Option<u64>) {
         let is_outranked = generation_to_outrank.is_some_and(|theirs| theirs >= self.identity().generation);
         if self.standing == Standing::Member && !is_outranked {
@@ -462,7 +426,6 @@ impl Node {
         self.standing = Standing::Member;
     }
 
-    /// Adds `seed` to the members that this node knows, and announces this node to it.
     fn announce_to(&mut self, seed: &Identity) {
         // If this node already knows other members, broadcast the seed to them. They may not know the seed
         // yet, for example if two seeds have both just started.
@@ -474,7 +437,6 @@ impl Node {
         self.apply_swim_effects();
     }
 
-    /// Responds to a request for a part of the list of nodes.
     pub(super) fn handle_ask_members(
         &mut self,
         head: &Head,
@@ -509,7 +471,6 @@ impl Node {
         ListPart { token, next_cursor: END_OF_LIST, members }
     }
 
-    /// Applies a part of another node's member list, and requests the next part, or ends the attempt.
     pub(super) fn handle_members(&mut self, mut content: &[u8]) -> Result<(), Refused> {
         let ListPart { token, next_cursor, members } = take(&mut content)?;
         let Some(attempt) = self.attempts.get_mut(&token) else { return Ok(()) };

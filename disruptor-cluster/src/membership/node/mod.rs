@@ -2,10 +2,6 @@
 //! packets.
 //!
 //! The [driver](super::driver) gives it a socket, and tests give it a simulated network.
-//!
-//! SWIM is the gossip protocol, which the library `foca` implements. A *session* here is a random number that
-//! identifies a running node, and to which packets are addressed. A *seed* is an address through which a node
-//! joins. It sends a *hello* there, and the reply is a *welcome*.
 
 mod copies;
 mod join;
@@ -42,6 +38,7 @@ enum Standing {
     Left,
 }
 
+/// One node's state in the gossip protocol SWIM, which the library `foca` implements.
 pub(super) struct Node {
     settings: Settings,
     swim: Foca<Identity, Codec, SmallRng, ChangeNumbers>,
@@ -52,7 +49,7 @@ pub(super) struct Node {
     /// The number of timers that were scheduled so far.
     timers_scheduled: u64,
     now: Duration,
-    /// When the next round of periodic work outside SWIM is due.
+    /// When the next round is due: the periodic work outside SWIM, once in each gossip interval.
     next_round: Duration,
     /// The number of the last packet.
     packet_counter: u64,
@@ -161,7 +158,6 @@ impl Node {
         self.swim.iter_membership_state().filter(move |member| member.id().name_hash != own)
     }
 
-    /// Returns whether the node has left the cluster.
     pub(super) fn has_left(&self) -> bool {
         self.standing == Standing::Left
     }
@@ -200,7 +196,6 @@ impl Node {
         self.timers.first_key_value().map_or(self.next_round, |((at, _), _)| self.next_round.min(*at))
     }
 
-    /// Runs the timers and periodic work that are due at this time.
     pub(super) fn run_timers(&mut self, now: Duration) {
         self.now = now;
         while let Some(timer) = self.take_due_timer() {
@@ -222,7 +217,6 @@ impl Node {
         }
     }
 
-    /// Removes and returns the SWIM library's first timer, if it is due.
     fn take_due_timer(&mut self) -> Option<Timer<Identity>> {
         let first = self.timers.first_entry()?;
         let (deadline, _) = *first.key();
@@ -265,13 +259,11 @@ impl Node {
         result
     }
 
-    /// Returns the packets to send since the last call.
     pub(super) fn take_outgoing(&mut self) -> Vec<(SocketAddr, Vec<u8>)> {
         std::mem::take(&mut self.outgoing)
     }
 
-    /// Handles a gossip packet, which holds the latest change number of the sender's pipeline list, and then
-    /// a SWIM message. Schedules a request if this node's copy of that list is behind.
+    /// A gossip packet holds the latest change number of the sender's pipeline list, and then a SWIM message.
     fn handle_gossip(&mut self, head: &Head, mut content: &[u8]) -> Result<(), Refused> {
         use bytes::Buf;
         let last_change = content.try_get_u64()?;
@@ -287,8 +279,7 @@ impl Node {
         Ok(())
     }
 
-    /// Queues a packet for the node at `address`. `to_session` is that node's random id, or 0 in a hello,
-    /// which is sent before the id is known.
+    /// `to_session` is 0 in a hello, which is sent before the receiver's session is known.
     fn send(&mut self, kind: Kind, to_session: u64, address: SocketAddr, content: &[u8]) {
         self.packet_counter += 1;
         // Greetings have a fixed format, which every release can read.
@@ -298,11 +289,8 @@ impl Node {
         self.outgoing.push((address, head.to_packet(content)));
     }
 
-    /// Performs the actions that the SWIM library has collected in `effects`: schedules its timers, queues
-    /// its packets, and handles its notifications.
     fn apply_swim_effects(&mut self) {
         while let Some((after, timer)) = self.effects.to_schedule() {
-            // This counter gives timers with the same deadline different keys.
             self.timers_scheduled += 1;
             self.timers.insert((self.now + after, self.timers_scheduled), timer);
         }
@@ -350,8 +338,7 @@ impl Node {
         self.apply_swim_effects();
     }
 
-    /// Gives this node a new session, the random id to which packets are addressed. Packets for the old
-    /// session are rejected from now on.
+    /// Gives this node a new session. Packets for the old one are rejected from now on.
     fn change_session(&mut self) {
         let mut identity = self.identity().successor();
         identity.session = self.rng.random();

@@ -1,8 +1,8 @@
 //! What a replica without a leader does next.
 //!
-//! This decides only *when* a replica stands. openraft elects no replica that lacks a committed entry, as
-//! long as no voter forgets its votes or entries. A disk is *in doubt* if it may be an outdated copy, which
-//! has forgotten some. So a replica with such a disk never stands.
+//! This decides only when a replica stands. openraft elects no replica that lacks a committed entry, as long
+//! as no voter forgets its votes or entries. An outdated copy of a disk has forgotten some, so a replica
+//! whose disk is in doubt never stands.
 
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{Key, Members};
@@ -72,7 +72,6 @@ pub(crate) fn decide<'a>(
     if can_win && (may_preempt || is_first_choice) { Step::Stand } else { Step::Wait }
 }
 
-/// Whether the replica `own` should regard `other` as a candidate in a running election.
 fn is_candidate(other: &Standing, own: &Standing) -> bool {
     // With a vote that `own` hasn't seen, it may even have won, and still be syncing before it says so.
     other.vote.leader == other.replica

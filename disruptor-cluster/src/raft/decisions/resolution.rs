@@ -1,11 +1,9 @@
 //! What `cluster resolve` must do, so that it drops no event without need.
 //!
-//! To resolve a group, the chosen replica begins a new *history* (Raft log), which replaces all others. The
-//! other replicas learn of it a little later. If they are a majority, they can acknowledge events until then,
-//! and those events are dropped. So a group that works, or can elect a leader, gets a new history only if the
-//! other replicas that respond are too few to acknowledge events, or if a rival history is known to exist.
-//!
-//! The replicas that share the chosen replica's history are its *side*.
+//! To resolve a group, the chosen replica begins a new history, which replaces all others. The other replicas
+//! learn of it a little later. If they are a majority, they can acknowledge events until then, and those
+//! events are dropped. So a group that works, or can elect a leader, gets a new history only if the other
+//! replicas that respond are too few to acknowledge events, or if a rival history is known to exist.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +24,8 @@ pub enum Resolution {
     BeginHistory,
     /// The silent node with this name may have a rival history, but a new history could drop events.
     WaitFor(String),
-    /// There is a rival history, but the replica is behind its own side, or that side still commits events.
+    /// There is a rival history, but the replica is behind its own side (the replicas that share its
+    /// history), or that side still commits events.
     StopPublishers,
 }
 

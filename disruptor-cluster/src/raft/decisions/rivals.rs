@@ -7,6 +7,7 @@ use super::voters::MIN_VOTERS;
 use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::{History, Key};
 
+/// A replica whose history competes with this replica's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Rival {
     pub(crate) alert: String,
@@ -14,11 +15,9 @@ pub(crate) struct Rival {
     pub(crate) prevails: bool,
 }
 
-/// Looks among `others` for a *rival*: a replica whose Raft log competes with that of this replica, `own`
-/// (see `is_rival`). Of several rivals, this picks the one with the most voters.
+/// Of several rivals, picks the one with the most voters.
 pub(crate) fn find_rival(key: &Key, own: &Standing, others: &[Standing]) -> Option<Rival> {
     let history = own.history?;
-    // `is_in_doubt` says that a replica's disk may be an outdated copy. Such a replica doesn't count.
     let rivals = others.iter().filter(|other| !other.is_in_doubt && is_rival(other, history));
     let largest = rivals.max_by_key(|rival| rival.voters)?;
     // The side with more voters wins. A stray cluster must not stop a healthy one, so in a tie, this side stops
@@ -27,8 +26,7 @@ pub(crate) fn find_rival(key: &Key, own: &Standing, others: &[Standing]) -> Opti
     Some(Rival { alert: alert_about(largest, key, history), prevails })
 }
 
-/// Returns the alert that tells the operator what to do about `rival`. `key` names the replicated stream, and
-/// `own` identifies this replica's Raft log.
+/// Returns the alert that tells the operator what to do about `rival`.
 fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
     let name = &rival.member.name;
     if rival.history.is_some_and(|theirs| theirs.cluster != own.cluster) {
@@ -46,7 +44,6 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
     }
 }
 
-/// Whether the Raft log of `other` competes with this replica's log, which `own` identifies.
 fn is_rival(other: &Standing, own: History) -> bool {
     let Some(theirs) = other.history else { return false };
     if theirs.cluster != own.cluster {

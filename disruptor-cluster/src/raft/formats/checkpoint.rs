@@ -1,7 +1,4 @@
 //! What a replica knows after a restart, apart from its log.
-//!
-//! A *history* is the id of a Raft log, which all replicas of that log share. A stream's *past* says where
-//! its events come from: nowhere yet, an unreplicated stream, NATS, or a history.
 
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
@@ -9,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::message::Past;
 use super::types::{Applied, Ballot, DiskId, History, ReplicaId};
 
-/// The stream's files have everything in `applied`, and the log has the rest.
+/// Records the entries that a restart needn't read: the stream's files have everything in `applied`, and the
+/// log has the rest.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Checkpoint {
     pub(crate) replica: ReplicaId,
@@ -25,8 +23,7 @@ pub(crate) struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// Returns the id of the Raft log that the replica has joined, or else of the log from which its stored
-    /// events come. Returns `None` if neither is known.
+    /// Returns the history that the replica has joined, or else the one from which its stored events come.
     pub(crate) fn known_history(&self) -> Option<History> {
         self.history.or(self.past.history())
     }
@@ -37,8 +34,7 @@ impl Checkpoint {
     }
 
     /// Returns the checkpoint with which this replica starts over, with a new id and an empty log. The
-    /// replica keeps its directories and its events. So the checkpoint keeps the fields that identify the
-    /// directories (`disk` and `births`), and the origin of the events (`past`).
+    /// replica keeps its directories and its events, so `disk`, `births` and `past` stay.
     pub(crate) fn reset_with_new_id(&self) -> Self {
         let Self { disk, births, past, .. } = *self;
         Self { replica: fastrand::u64(1..), disk, births, past, ..Self::default() }

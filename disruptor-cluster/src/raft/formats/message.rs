@@ -1,7 +1,4 @@
 //! What nodes say to each other, encoded with `postcard`. Any change needs a new `wire::VERSION`.
-//!
-//! A `History` is the id of a Raft log, and holds no events. It includes a *generation*, which grows whenever
-//! an operator makes one replica authoritative.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -15,6 +12,7 @@ use super::types::{Applied, Ballot, DiskId, Events, History, Id, Key, Member, Re
 use crate::replication::consumers::ConsumerProgress;
 use crate::replication::replica_file::NatsRank;
 
+/// What one node asks of another in a call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// A call to a replica, from one with this history.
@@ -188,8 +186,7 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
-    /// Returns the id (`History`) of the replica's Raft log. If the replica hasn't joined a log, this returns
-    /// the id of the earlier log from which its events come, if that is known.
+    /// Returns the history that the replica has joined, or else the one from which its events come.
     pub(crate) fn known_history(&self) -> Option<History> {
         self.history.or(self.past.history())
     }
@@ -211,8 +208,7 @@ impl Standing {
 
     /// Whether the stream has contents that a new Raft log must begin with.
     pub(crate) fn has_contents(&self) -> bool {
-        // `past` says where the contents come from. It is `Nothing` for a new stream, but also for a replica
-        // that has lost its checkpoint and still has its events. So check `end` too.
+        // `past` is also `Nothing` for a replica that has lost its checkpoint and still has its events.
         self.past != Past::Nothing || self.end > 0
     }
 }

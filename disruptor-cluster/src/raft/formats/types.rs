@@ -1,9 +1,5 @@
 //! What a Raft log holds. openraft's own types are never serialized, so that its releases can't change our
 //! formats.
-//!
-//! A *group* here is a Raft group: the replicas of one stream, or of the list of pipelines. `Id`, `Ballot`,
-//! `Members` and `StoredEntry` are the serializable forms of openraft's `LogId`, `Vote`, `Membership` and
-//! `Entry`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -34,10 +30,10 @@ pub(crate) const LARGE_BYTES: usize = 2 << 20;
 /// A replica's id in its group. A replica that may have forgotten something gets a new one.
 pub(crate) type ReplicaId = u64;
 
-/// The id of a node's data directory.
+/// The id of a node's disk, which means its data directory.
 pub(crate) type DiskId = u64;
 
-/// Names a group.
+/// Names a Raft group: the replicas of one stream, or of the list of pipelines.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Key {
     pub(crate) name: String,
@@ -127,7 +123,7 @@ impl From<Id> for LogId {
     }
 }
 
-/// A [`Vote`], with the same order.
+/// A [`Vote`], with the same order: a term with its leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ballot {
     pub(crate) term: u64,
@@ -351,7 +347,6 @@ pub(crate) struct Applied {
     pub(crate) dead_letters: Sequence,
 }
 
-/// Appends the postcard encoding of `value` to `into`, and returns that buffer.
 pub(crate) fn encode(value: &impl Serialize, into: Vec<u8>) -> Vec<u8> {
     postcard::serialize_with_flavor(value, into).expect("memory is the only limit")
 }

@@ -1,7 +1,5 @@
 //! Lets a leader stay the leader across a change of settings. The change makes it close and reopen its
 //! replica, so the other replicas wait for it to stand for election again.
-//!
-//! A *group* is a Raft group, which a `Key` names. A `DiskId` identifies a node by its data directory.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -29,9 +27,7 @@ pub(crate) struct Returning {
 pub(crate) struct ReturningLeaders(Mutex<BTreeMap<Key, Returning>>);
 
 impl ReturningLeaders {
-    /// Records that the former leader of the Raft group `key` is reopening its replica. For `RETURN_TIME`,
-    /// the other replicas then let it win the election. `disk` identifies its node, and `term` is when it
-    /// led.
+    /// For `RETURN_TIME`, the other replicas then let this former leader win the election.
     pub(crate) fn record(&self, key: Key, disk: DiskId, term: u64) {
         let now = Instant::now();
         let mut all = lock(&self.0);

@@ -1,4 +1,4 @@
-//! The voters are all at one site. A server at the other site is a *remote standby*: it only copies.
+//! The voters are all at one site. The servers at the other site are remote standbys, which only copy.
 //!
 //! A recovery can move the voters to the other site while their own is down. So after a restart, the voters
 //! elect a leader only once a remote standby has told them that this hasn't happened.

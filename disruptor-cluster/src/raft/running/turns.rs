@@ -1,8 +1,4 @@
 //! When the Raft groups of a node wake up. With thousands of groups, timers of their own would cost a core.
-//!
-//! In a *turn*, a group wakes up and polls its `Host`, the application that uses the replicated stream. A
-//! group is *active* for a short time after it has started or something has happened in it, and then gets
-//! frequent turns. Otherwise it is *idle*.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -22,6 +18,7 @@ const IDLE_TURN_INTERVAL: Duration = Duration::from_millis(8);
 const MIN_IDLE_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_IDLE_INTERVAL: Duration = Duration::from_secs(8);
 
+/// Times the turns in which groups wake up and poll their hosts. Active groups get more turns than idle ones.
 pub(crate) struct Turns {
     /// When the node has started.
     pub(crate) started: Instant,
@@ -60,7 +57,6 @@ impl Turns {
         self.started + Duration::from_millis(next_turn_millis)
     }
 
-    /// Counts a group as active until the guard is dropped. `active_interval` grows with that count.
     pub(crate) fn count_as_active(&self) -> Active<'_> {
         // Relaxed: the count guards no other data.
         self.active_groups.fetch_add(1, Ordering::Relaxed);

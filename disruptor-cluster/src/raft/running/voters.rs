@@ -109,11 +109,10 @@ impl Replica {
     /// Keeps `surveyed_ids` up to date while this follower is behind its leader. Runs for as long as the
     /// replica does.
     ///
-    /// A *survey* asks the other servers for the ids of their replicas. From these ids, `voter_names` can
-    /// tell that a voter has lost its replica, even while this follower's list of members is outdated.
+    /// From the ids of the other servers' replicas, `voter_names` can tell that a voter has lost its replica,
+    /// even while this follower's list of members is outdated.
     pub(crate) async fn keep_surveying_while_behind(self: Arc<Self>) {
         let mut following = self.following.subscribe();
-        // The sequence after the leader's last event.
         let mut leader_end = 0;
         loop {
             // Without a leader, keep the value that the last leader has reported.

@@ -1,6 +1,4 @@
-//! A leader's side of the watches. A watch is a request from a follower (a "call" here, unrelated to a
-//! service's calls) that the leader leaves unanswered until it has news. Both sides notice when such a call
-//! fails, so an idle group needs no heartbeats.
+//! A leader's side of `Call::Watch` and `Call::WatchLag`, which it leaves unanswered until it has news.
 
 use std::io;
 use std::time::Duration;
@@ -97,8 +95,8 @@ impl Replica {
     fn add_watcher(&self, caller: &Member, report: Report) -> io::Result<OpenCall<'_>> {
         let id = report.replica;
         let call_id = fastrand::u64(..);
-        // `disk` identifies a node's data directory, and a replica never moves to another one. So if this id
-        // belongs to a member on another disk, the caller is a copy of that member.
+        // A replica never moves to another disk. So if this id belongs to a member on another disk, the
+        // caller is a copy of that member.
         if self.members().all.get(&id).is_some_and(|member| member.disk != caller.disk) {
             return Err(io::Error::other("another server has this replica's id"));
         }

@@ -1,8 +1,5 @@
 //! The disk's part in a catch-up: a leader reads its stream, and the replica that is behind writes what it
 //! has fetched. `transport::origin` has the order of the steps. Everything here waits for the disk.
-//!
-//! A *page* is the events or dead letters in one reply. A *fingerprint* identifies a consumer's saved state,
-//! so that the leader needn't send a state that the replica has.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,11 +39,9 @@ impl Shared {
         self.read(|source| source.read_whole_from(from, &mut batch, max_bytes)).map(|()| batch)
     }
 
-    /// Answers a request from a replica that is catching up. This waits for the disk.
     pub(crate) fn fetch(&self, fetch: Fetch) -> io::Result<Reply> {
         Ok(match fetch {
             Fetch::Events(from, max_bytes) => {
-                // `end` tells the replica when to stop: it keeps fetching until its events reach `end`.
                 let end = self.stream.committed();
                 Reply::Events(Events(Arc::new(self.read_events(from, max_bytes)?)), end)
             }
@@ -117,8 +112,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Commits `batch`, a page of the leader's events, to this stream. `leader_oldest` is the first event
-    /// that the leader still has.
+    /// Commits a page, which is the leader's events in one reply. `leader_oldest` is the first event that the
+    /// leader still has.
     pub(crate) fn add_page(&self, batch: &Arc<Batch>, leader_oldest: Sequence) -> io::Result<()> {
         // If the page would leave a gap, fail, and ask for this stream to be replaced with an empty one that
         // begins at the page.

@@ -1,5 +1,5 @@
-//! An empty file, the *mark*, whose name says to which history a replica's events belong. It exists only if a
-//! recovery has begun that history.
+//! An empty file whose name says to which history a replica's events belong. It exists only if a recovery has
+//! begun that history.
 //!
 //! The checkpoint says the same, but may be damaged. A recovery from such a replica must still begin a later
 //! generation than the replica's. Otherwise a lost server that comes back with the forgotten generation would

@@ -1,14 +1,12 @@
 //! Tells a data directory from a copy of it. Raft is safe only if a voter never forgets, so a disk that was
-//! restored or cloned must not vote under its old id. A *disk* is here a node's data directory.
+//! restored or cloned must not vote under its old id.
 //!
-//! Each disk has a *stamp*, a counter that advances about once a second. A node sends its stamp in its pings.
-//! When a connection opens, each side sends a *greeting* with its `Lineage`, which has the last stamp of each
-//! recent start (*boot*) of the node.
+//! A node sends its `Stamp` in its pings. When a connection opens, each side sends its `Lineage`.
 //!
 //! | evidence | what the node does |
 //! |---|---|
 //! | a peer has seen a later [`Stamp`] of this disk | it takes a new id, and so do all its replicas |
-//! | the directory's birth time has changed | it is *in doubt*, and doesn't vote until that is settled |
+//! | the directory's birth time has changed | it is in doubt, and doesn't vote until that is settled |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
@@ -42,7 +40,8 @@ const MAX_BOOTS: usize = 64;
 /// process was resumed from a snapshot of its machine, or its greeting was [slow](Identity::has_overtaken).
 const MAX_OVERTAKING_STAMPS: u64 = 4;
 
-/// A point in a disk's life. It is on the disk before a peer learns of it.
+/// A point in a disk's life, which advances about once a second. It is on the disk before a peer learns of
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stamp {
     /// Random for each start of the node.
@@ -68,21 +67,19 @@ impl Lineage {
         self.boots.last().copied().unwrap_or(Stamp { boot: 0, count: 0 })
     }
 
-    /// Returns the count for this disk's next stamp: one more than the highest so far.
     fn next_count(&self) -> u64 {
         // Search all `boots`, because the latest has the count 0 while the disk is suspected of being a copy.
         let highest_count = self.boots.iter().map(|stamp| stamp.count).max().unwrap_or(0);
         highest_count + 1
     }
 
-    /// Changes the stamp of the current boot.
     fn set_count(&mut self, count: u64) {
         if let Some(stamp) = self.boots.last_mut() {
             stamp.count = count;
         }
     }
 
-    /// Records a new start of the node, with a random boot id. At most `MAX_BOOTS` starts are kept.
+    /// Records a new boot. At most `MAX_BOOTS` are kept.
     fn reboot(&mut self) {
         self.boots.push(Stamp { boot: fastrand::u64(..), count: self.next_count() });
         if self.boots.len() > MAX_BOOTS {
@@ -113,8 +110,7 @@ struct Stored {
 }
 
 impl Stored {
-    /// Records a new start (boot) of the node in the file at `path`, and returns the contents that the node
-    /// goes on with. `birth` is the directory's creation time.
+    /// Records a new boot in the file at `path`, and returns the contents that the node goes on with.
     fn add_boot(path: &Path, birth: Option<u64>) -> io::Result<Self> {
         let previous = match read_file::<Self>(path) {
             // The disk then gets a new id, which is always safe.
@@ -263,8 +259,7 @@ impl Identity {
         is_current
     }
 
-    /// Remembers a peer's latest stamp. The first stamp after each start (boot) of the peer is written to
-    /// this node's file at once.
+    /// The first stamp of each boot of the peer is written to this node's file at once.
     pub(crate) fn remember_stamp(&self, peer: DiskId, stamp: Stamp) {
         let mut stored = lock(&self.stored);
         let previous_count = stored.seen.get(&peer).map_or(0, |previous| previous.count);
@@ -305,8 +300,7 @@ impl Identity {
         lock(&self.stored).has_other_birth(self.birth)
     }
 
-    /// Stops treating the directory as a copy, by recording its present creation time (`birth`) as the
-    /// expected one. Wakes the task that writes this to the disk.
+    /// Accepts the directory's present birth time as the expected one.
     pub(crate) fn end_doubt(&self) {
         lock(&self.stored).birth = self.birth;
         self.write_now.notify_one();
@@ -321,14 +315,12 @@ impl Identity {
             let lineage = Lineage::new();
             tracing::warn!(outdated, disk = lineage.disk, "this disk is a copy, and takes a new id");
             lock(&self.stored).lineage = lineage.clone();
-            // No other disk has the new id, so the directory no longer counts as a copy.
             self.end_doubt();
             self.disk.send_replace(lineage.disk);
         }
     }
 
-    /// Keeps advancing this disk's stamp, a counter by which peers detect an outdated copy of the disk. Each
-    /// round writes the new stamp to the file, along with the stamps that were seen from peers.
+    /// Advances this disk's stamp, and writes it to the file along with the stamps that were seen from peers.
     pub(crate) async fn keep_stamping(&self, world: &Arc<dyn World>) {
         loop {
             let _ = tokio::time::timeout(STAMP_INTERVAL, self.write_now.notified()).await;

@@ -10,10 +10,7 @@
 //! - The commit index needn't be durable, because a leader announces it again. It starts no write, and is
 //!   only added to the next one.
 //!
-//! An *index* numbers Raft's entries. A *sequence* numbers either the stream's events or the contents of the
-//! `Wal`, the log's files. A *job* is a closure that runs off Raft's thread, and so may wait for the disk. A
-//! *checkpoint* records the entries whose results are in the stream's own files, so that a restart needn't
-//! read them. A `History` is the id of a Raft log, not its contents.
+//! An index numbers Raft's entries. A sequence numbers either the stream's events or the chunks of the `Wal`.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -70,7 +67,6 @@ pub(crate) struct Activity {
 }
 
 impl Activity {
-    /// Wakes every task. `notify_one` keeps the wake-up for a task that isn't waiting now.
     fn notify_all(&self) {
         for task in [&self.group, &self.upkeep, &self.proposals, &self.following] {
             task.notify_one();
@@ -169,7 +165,6 @@ impl State {
         self.total_bytes += bytes as u64 + ENTRY_BYTES;
     }
 
-    /// Removes the entries from this index on.
     fn truncate(&mut self, index: u64) {
         // Every append calls this, and usually removes nothing. The check saves the search in that case.
         if self.entries.back().is_some_and(|last| last.entry.log_id.index >= index) {
@@ -177,7 +172,6 @@ impl State {
         }
     }
 
-    /// Drops the entries up to and including `last` from memory.
     pub(crate) fn purge(&mut self, last: Id) {
         self.entries.drain(..self.offset_of(last.index + 1));
         self.purged = Some(last);
@@ -187,9 +181,8 @@ impl State {
         }
     }
 
-    /// Empties the log, and gives it a new id (`history`) and `vote`. The new log begins after the entry
-    /// `last`, which counts as committed. This writes nothing: the change reaches the disk with the next
-    /// checkpoint.
+    /// Empties the log, which then begins after `last`. That entry counts as committed. This writes nothing:
+    /// the change reaches the disk with the next checkpoint.
     pub(crate) fn begin_history(&mut self, history: History, vote: Ballot, last: Id) {
         assert!(self.writing_since.is_none(), "a history begins before anything is written");
         *self = Self {
@@ -246,7 +239,7 @@ impl State {
         NextWrite { records, first_record: self.end, is_log_closed: self.is_closed }
     }
 
-    /// Updates the state after a write. `new_end` is the end of the `Wal` after it, or the write's error.
+    /// `new_end` is the end of the `Wal` after the write, or the write's error.
     fn finish_write(&mut self, write: &NextWrite, new_end: &io::Result<Sequence>) {
         assert_eq!(self.end, write.first_record, "only one job at a time writes the log");
         self.measure_write_time();
@@ -261,7 +254,6 @@ impl State {
         }
     }
 
-    /// Records the duration of the write that has just ended.
     fn measure_write_time(&mut self) {
         let now = Instant::now();
         self.write_time = self.writing_since.map(|since| now - since);
@@ -280,7 +272,6 @@ impl State {
     }
 }
 
-/// Tells each callback whether its write has succeeded.
 fn call_back(callbacks: Vec<Callback>, written: &io::Result<Sequence>) {
     for callback in callbacks {
         callback(match written {
@@ -315,7 +306,6 @@ impl Log {
         let vote = checkpoint.vote;
         let history = checkpoint.history;
         let mut state = State { vote, history, committed: applied, ..State::default() };
-        // Where to begin reading the `Wal`, and where it ended at the time of the checkpoint.
         let (first_needed, known_end) = checkpoint.log;
         let (wal, end) = Wal::open(directory, first_needed, known_end, open_logs, |sequence, record| {
             state.load(sequence, record)
@@ -356,13 +346,12 @@ impl Log {
         &self.0.activity
     }
 
-    /// Makes the reservation as large as the entries in memory.
     pub(crate) fn resize_reservation(&self, memory: &mut Reservation) {
         memory.resize(self.state().bytes_from(0) as usize);
     }
 
-    /// Sets the log's history (its id), and starts writing that to the disk. If the log already has a
-    /// history, it keeps that one. Returns the history in effect.
+    /// Sets the log's history, and starts writing that to the disk. If the log already has a history, it
+    /// keeps that one. Returns the history in effect.
     pub(crate) fn adopt(&self, history: History) -> History {
         let mut state = self.state();
         if let Some(own) = state.history {
@@ -376,8 +365,8 @@ impl Log {
         history
     }
 
-    /// Sets the log's history (its id) on the replica that founds the group. If the log already has a
-    /// history, it keeps that one. Returns the history in effect.
+    /// Sets the log's history on the replica that founds the group. If the log already has a history, it
+    /// keeps that one. Returns the history in effect.
     ///
     /// Unlike [`adopt`](Self::adopt), this starts no write. The history must reach the disk together with the
     /// first entry, which names the members. Otherwise a crash could leave a history without members, and no
@@ -392,8 +381,7 @@ impl Log {
         history
     }
 
-    /// Has a background job write the unwritten records. `callback` gets the result after the sync. Only one
-    /// job runs at a time, so that votes and entries reach the disk in order.
+    /// Has a job write the unwritten records. `callback` gets the result after the sync.
     fn submit(&self, mut state: MutexGuard<'_, State>, callback: Callback) {
         state.callbacks.push(callback);
         let is_job_running = state.writing_since.is_some();
@@ -404,12 +392,10 @@ impl Log {
             let runtime = Handle::current();
             self.0.world.run(Box::new(move || log.run_write_job(&runtime)));
         }
-        // The log has changed in memory, so wake the tasks that sleep while it is quiet.
         self.0.activity.notify_all();
     }
 
-    /// Writes and syncs the unwritten records, and repeats that until no callback is waiting. This blocks on
-    /// the disk, so `submit` runs it as a background job. The callbacks run on Raft's `runtime`.
+    /// Writes and syncs the unwritten records until no callback is waiting. This blocks on the disk.
     fn run_write_job(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
@@ -419,7 +405,6 @@ impl Log {
             self.write_and_report(&write, callbacks, runtime);
             state = self.state();
         }
-        // This job ends, so the next `submit` must start another.
         state.writing_since = None;
     }
 
@@ -432,7 +417,6 @@ impl Log {
         // Run the callbacks on the runtime. They wake several tasks, and each wake-up from this thread would
         // cost a system call. The runtime has one thread, so the callbacks stay in order.
         runtime.spawn(async move { call_back(callbacks, &written) });
-        // Tell the stream that the log has synced its events below `end`.
         if is_synced && let Some(end) = events_end {
             self.0.stream.synced(end);
         }
@@ -440,9 +424,6 @@ impl Log {
 
     /// Appends the records with one sync, and returns the new end of the `Wal`. Fails at once if an earlier
     /// write has failed.
-    ///
-    /// `has_events` says whether the records hold any of the stream's events. The `Wal` uses it to tell
-    /// whether the log is busy, because it may close an idle log's files.
     fn write_to_disk(&self, write: &NextWrite, has_events: bool) -> io::Result<Sequence> {
         if write.is_log_closed {
             return Err(closed());

@@ -10,10 +10,6 @@
 //!
 //! A stream that leads has its own changes already, and applies only their commits. It can't take another
 //! leader's entries, because it has events that may never be committed. It must be opened again first.
-//!
-//! A *run* lasts from opening the stream until closing it. A *catch-up* copies the leader's events and
-//! consumers into this replica's files, as when a snapshot is installed. The stream is *partial* until that
-//! copy is complete.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -112,8 +108,9 @@ pub(crate) struct State {
     /// While a snapshot is being installed, or the leader's stream is otherwise copied: the sequence after
     /// the leader's last event, for reporting the lag. The replica refuses snapshots meanwhile.
     pub(crate) copying_up_to: Option<Sequence>,
-    /// Whether a catch-up has begun and not ended. The replica takes no entries meanwhile, because entries
-    /// wouldn't bring the data that the catch-up hasn't copied yet.
+    /// Whether a catch-up, which copies the leader's events and consumers into this replica's files, has
+    /// begun and not ended. The stream is partial meanwhile. The replica takes no entries, because they
+    /// wouldn't bring the data that is still to be copied.
     pub(crate) is_mid_catch_up: bool,
     /// Set if the leader's events begin at this sequence, after the end of this stream.
     pub(crate) must_replace_stream_at: Option<Sequence>,
@@ -129,8 +126,6 @@ impl State {
 
     /// Returns what the next checkpoint may cover, which is usually everything applied so far.
     pub(crate) fn applied_for_checkpoint(&self) -> &Applied {
-        // A large saved state or dead letter arrives in chunks, one per entry. A checkpoint must not lie
-        // between the chunks, so while some are missing, it covers only what came before the first.
         self.unfinished.as_ref().map_or(&self.applied, |value| &value.before)
     }
 
@@ -185,7 +180,6 @@ impl State {
 }
 
 impl Applied {
-    /// Records a change to the consumers. `is_own` says that this replica has proposed it.
     fn track_change(&mut self, change: &Change, is_own: bool) {
         match change {
             Change::Events(_) | Change::Begin(_) => {}
@@ -223,8 +217,6 @@ impl Applied {
         }
     }
 
-    /// Wraps this in openraft's snapshot type. `copy_stream` is set for a snapshot from another replica, and
-    /// fetches that replica's events and consumers when the snapshot is installed.
     pub(crate) fn into_snapshot(self, copy_stream: Option<CopyStream>) -> Snapshot {
         let last_membership = self.stored_members();
         let meta = openraft::SnapshotMeta { last_log_id: self.last.map(Into::into), last_membership };
@@ -260,8 +252,7 @@ impl Shared {
         read(source).map_err(io::Error::other)
     }
 
-    /// Removes the consumer groups and notes that the leader doesn't have. Both are stored as consumers, and
-    /// `names` lists the leader's consumers.
+    /// Groups and notes are stored as consumers, so `names`, the leader's consumers, lists them too.
     pub(crate) fn remove_groups_and_notes_except(&self, names: &[String]) -> io::Result<()> {
         let uncommitted = self.read(|source| io::Result::Ok(uncommitted_groups_and_notes(source, names)))?;
         for name in &uncommitted {
@@ -270,7 +261,6 @@ impl Shared {
         Ok(())
     }
 
-    /// Stores a dead letter that the leader has sent.
     pub(crate) fn add_dead_letter(&self, letter: &[u8]) -> io::Result<()> {
         let number = self.consumers.add_dead_letter(letter).map_err(io::Error::other)?;
         self.count_dead_letter(number);
@@ -314,7 +304,6 @@ impl Shared {
     /// that leader's consumers.
     fn undo_uncommitted(&self, names: &[String]) -> io::Result<()> {
         self.remove_groups_and_notes_except(names)?;
-        // Reset each consumer to its committed position.
         let positions = self.state().applied.positions.clone();
         for (consumer, position) in positions {
             // Progress over an empty range sets the position, even if that moves the consumer back.
@@ -356,7 +345,6 @@ impl Shared {
         self.sync_events(end)
     }
 
-    /// Waits until the journal has synced the events below `end`.
     fn sync_events(&self, end: Sequence) -> io::Result<()> {
         if !self.stream.flush(end) {
             return Err(io::Error::other("the journal doesn't take the events"));
@@ -368,17 +356,17 @@ impl Shared {
     /// the log as it is now.
     fn next_checkpoint(&self, stored: &Checkpoint, applied: Applied) -> Checkpoint {
         let mut log = self.log.state();
-        // `history` is the id of the Raft log, and the log's first entry names the members. Don't store a new
-        // `history` or `vote` before that entry exists. A crash could otherwise leave a history without
-        // members, and no replica could then create the Raft group.
+        // The log's first entry names the members. Don't store a new `history` or `vote` before that entry
+        // exists. A crash could otherwise leave a history without members, and no replica could then create
+        // the Raft group.
         let has_first_entry = log.end > 0 || applied.last.is_some();
         let (history, vote) =
             if has_first_entry { (log.history, log.vote) } else { (stored.history, stored.vote) };
         let first_needed_record = log.first_needed_record(applied.last);
         let needed_records = (first_needed_record, log.end);
         drop(log);
-        // `past` says where the stream's events come from. A replica that starts over with an empty log has
-        // no `history`, but keeps its events. So it keeps `stored.past` too.
+        // A replica that starts over with an empty log has no `history`, but keeps its events, and so its
+        // `past`.
         let past = history.map_or(stored.past, Past::Raft);
         Checkpoint { history, past, vote, applied, log: needed_records, ..*stored }
     }
@@ -418,7 +406,6 @@ impl Shared {
         self.remove_catch_up_mark()
     }
 
-    /// Durably removes the file that marks an unfinished catch-up.
     fn remove_catch_up_mark(&self) -> io::Result<()> {
         if self.catch_up_mark_path.exists() {
             fs::remove_file(&self.catch_up_mark_path)?;
@@ -587,8 +574,8 @@ impl RaftStateMachine<Types> for Machine {
         self.clone()
     }
 
-    /// Takes over the leader's snapshot. The snapshot only records what is `applied`, so `copy_stream` first
-    /// fetches the leader's events and consumers.
+    /// The snapshot only records what is `applied`, so `copy_stream` first fetches the leader's events and
+    /// consumers.
     async fn install_snapshot(
         &mut self,
         _: &alias::SnapshotMetaOf<Types>,
@@ -601,7 +588,6 @@ impl RaftStateMachine<Types> for Machine {
             return Err(deposed());
         }
         tracing::debug!(last = ?applied.last, next = applied.next, "installing a snapshot");
-        // While this is set, the replica refuses further snapshots.
         self.state().copying_up_to = Some(applied.next);
         if let Some(copy_stream) = copy_stream {
             copy_stream(self.clone()).await?;

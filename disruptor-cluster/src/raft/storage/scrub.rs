@@ -1,8 +1,5 @@
 //! Checks and repairs the files that a replica has beside its stream, while the replica is open. Everything
 //! here waits for the disk.
-//!
-//! These files are Raft's log, Raft's checkpoint, and `replica.json`. A `Site` is the replica's directory.
-//! Each `report` callback takes a message about damage that was found.
 
 use std::io;
 use std::path::Path;
@@ -31,8 +28,7 @@ fn scrub_log(
     // log, and read its files again.
     let mut locked_wal = log.wal();
     let Some(end) = locked_wal.end() else { return Ok(true) };
-    // A *spare* is a file that is prepared for later records, so a damaged spare can simply be removed. The
-    // log must be suspended for that, and it keeps its records from `first_needed_record` on.
+    // A damaged spare has no records, so it can simply be removed. The log must be suspended for that.
     let removal = locked_wal.suspend().and_then(|()| locked_wal.remove_damaged_spare(first_needed_record));
     let (removed_spare, damage) = match removal {
         Ok(removed_spare) => (removed_spare, wal::find_damage(directory, end)?),

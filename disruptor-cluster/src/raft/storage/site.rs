@@ -1,8 +1,5 @@
 //! Where a replica's files are, whether or not they are open.
 //!
-//! In a *catch-up*, a replica copies the stream's files from the leader. In a *recovery*, an operator makes
-//! the cluster continue after it has lost a majority of its nodes.
-//!
 //! | in the stream's directory | content |
 //! |---|---|
 //! | `raft/checkpoint` | a [`Checkpoint`] |
@@ -77,7 +74,7 @@ impl Site {
         self.raft_directory().join("partial")
     }
 
-    /// Runs a job that blocks on the disk, without blocking the calling task. The job gets this site.
+    /// Runs a job that blocks on the disk, without blocking the calling task.
     pub(crate) fn unblock<T: Send + 'static, F: FnOnce(&Self) -> T + Send + 'static>(
         self: &Arc<Self>,
         job: F,
@@ -94,8 +91,7 @@ impl Site {
         write_file(&self.checkpoint_path(), checkpoint)
     }
 
-    /// Whether a catch-up (a copy of the leader's stream) has begun and not ended. If so, the stream may lack
-    /// consumers, timers or dead letters.
+    /// If so, the stream may lack consumers, timers or dead letters.
     pub(crate) fn is_mid_catch_up(&self) -> io::Result<bool> {
         match self.catch_up_mark_path().try_exists() {
             // A file marks the catch-up. If that file is damaged, count it as present, because returning the
@@ -112,7 +108,6 @@ impl Site {
         *lock(&self.may_drop_damage_until) = Some(Instant::now() + 2 * HEALING_TIME);
     }
 
-    /// Whether a recent `allow_dropping_damage` still allows the replica to drop a damaged part.
     pub(crate) fn may_drop_damage(&self) -> bool {
         lock(&self.may_drop_damage_until).is_some_and(|until| Instant::now() < until)
     }

@@ -1,10 +1,6 @@
 //! The log of one Raft group on the disk: a journal of records, to which even a truncation is appended.
 //!
 //! Each event of the journal is one byte of flags, and a chunk of a [`Record`] in `postcard`.
-//!
-//! A *suspended* log has no thread and no open file, and its next write opens it again. A *closed* log takes
-//! no more writes. A *gap* is a range of chunks that damage has made unreadable. A *spare* is a segment that
-//! is prepared for later records.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -54,7 +50,7 @@ pub(crate) enum Record {
     /// Removes the entries after this one.
     Truncate(Option<Id>),
     Committed(Id),
-    /// The replica has joined the Raft log with this id. A `History` is an id, and holds no events.
+    /// The replica has joined this history.
     History(History),
 }
 
@@ -68,7 +64,6 @@ pub(crate) struct OpenLogs {
 }
 
 impl OpenLogs {
-    /// Derives `max`, the number of logs that may stay open, from the OS's limits on files and threads.
     pub(crate) fn within_limits_of_os() -> Self {
         // Every system limits files. If this one doesn't report its limit, assume the lowest.
         let by_files = Limit::Files.value().unwrap_or(0) / ALLOWED_FILES_PER_LOG;
@@ -78,7 +73,8 @@ impl OpenLogs {
 }
 
 pub(crate) struct Wal {
-    /// `None` after a failure, because a failed sync must not be retried.
+    /// `None` once the log is closed and takes no more writes, as after a failed sync, which must not be
+    /// retried.
     files: Option<Files>,
     /// Each open log of the node has a clone.
     open_logs: std::sync::Weak<OpenLogs>,
@@ -182,8 +178,8 @@ pub(crate) fn find_damage(directory: &Path, end: Sequence) -> io::Result<Option<
     }
 }
 
-/// Returns the path of the log's first damaged segment, if that segment has no records yet. Such a segment is
-/// a *spare*. `end` is where the log's records end.
+/// Returns the path of the log's first damaged segment if it is a spare: a segment that is prepared for later
+/// records. `end` is where the log's records end.
 fn find_damaged_spare(directory: &Path, end: Sequence) -> Option<PathBuf> {
     let (intact_part, damage) = Reader::open_up_to_damage(directory).ok()?;
     let damage = damage?;
@@ -231,7 +227,6 @@ impl ChunkJoiner {
         if is_first_chunk {
             self.record = Some(Vec::new());
         } else if sequence != self.expected {
-            // A chunk of this record is lost.
             self.record = None;
         }
         self.expected = sequence + 1;
@@ -255,8 +250,6 @@ fn size_of_disk(directory: &Path) -> Option<u64> {
 /// Returns the options of a log in this directory that keeps its records since `first_needed`.
 fn journal_options(directory: &Path, first_needed: Sequence) -> Options {
     let disk_bytes = size_of_disk(directory).unwrap_or(u64::MAX);
-    // `start_small` and `fill_disk_closely` make the journal allocate disk space in small steps. With
-    // `Check::Tail`, an opening checks the records of only the last segments.
     let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail);
     // Retention also keeps files that are no longer needed, within `kept_bytes`, so that the log can reuse
     // them.
@@ -383,7 +376,6 @@ impl Wal {
         self.open_logs.upgrade().is_some_and(|logs| open > logs.max)
     }
 
-    /// Encodes the records, and appends them to the journal as one batch.
     fn append_records(&mut self, journal: &mut Journal, records: &[Record]) -> io::Result<()> {
         for (index, record) in records.iter().enumerate() {
             self.buffer.clear();
@@ -419,8 +411,8 @@ impl Wal {
         })
     }
 
-    /// Removes a damaged *spare*, a file that is prepared for later records. Returns its path, or `None` if
-    /// there is no such file. The log must be suspended, and keeps its records from `first_needed` on.
+    /// Removes a damaged spare. Returns its path, or `None` if there is no such file. The log must be
+    /// suspended, and keeps its records from `first_needed` on.
     ///
     /// This can't be left to the next opening. Without knowing the log's `end`, an opening would have to
     /// assume that the damaged file had acknowledged records.

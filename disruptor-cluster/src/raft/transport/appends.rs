@@ -3,13 +3,9 @@
 //! Appends don't wait for replies, but arrive in their order, because they share a connection. Any error ends
 //! the stream of appends, and openraft then begins another one from what the follower has confirmed.
 //!
-//! A request *announces* a commit by carrying the id of the leader's last committed entry. That wakes the
+//! A request announces a commit by carrying the id of the leader's last committed entry. That wakes the
 //! follower, so announcements are delayed. The last commit must still be announced. A request may therefore
 //! omit the announcement only if it has uncommitted entries, whose commit will cause another request.
-//!
-//! A *flight* is a request that awaits its reply. A *vote* is a term with its leader, and a *link* is the
-//! connection to the follower's node. A follower that *trails* gets its entries less often, so it syncs and
-//! replies once for several batches.
 
 use std::collections::VecDeque;
 use std::io;
@@ -93,6 +89,7 @@ impl NetStreamAppend<Types> for Client {
     }
 }
 
+/// A request that awaits its reply.
 struct Flight {
     reply: Pending,
     vote: Ballot,
@@ -146,7 +143,6 @@ fn commit_delay(request: &AppendEntriesRequest<Types>) -> Duration {
     if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY }
 }
 
-/// Whether the request has entries that the leader hasn't committed yet.
 #[inline]
 fn has_uncommitted(request: &AppendEntriesRequest<Types>) -> bool {
     let Some(last) = request.entries.last() else { return false };
@@ -155,7 +151,6 @@ fn has_uncommitted(request: &AppendEntriesRequest<Types>) -> bool {
 }
 
 impl<S> Appends<'_, S> {
-    /// Sends an append request, which is then in flight until its reply arrives.
     fn send(&mut self, request: AppendEntriesRequest<Types>) {
         assert!(self.encoding.is_none(), "no append overtakes a large one");
         let vote = request.vote.into();
@@ -174,13 +169,11 @@ impl<S> Appends<'_, S> {
         let reply =
             if bytes < LARGE_BYTES { self.client.send(&self.link, append) } else { self.send_large(append) };
         if self.in_flight.is_empty() {
-            // This request is now the oldest in flight, so its timeout starts.
             self.oldest_since = now;
         }
         let acknowledged_end = self.client.acknowledged_end(vote);
         self.in_flight.push_back(Flight { reply, vote, acknowledged_end, bytes });
         self.bytes_in_flight += bytes;
-        // A request without entries may be waiting to tell the follower of a commit. This one replaces it.
         self.delayed_announcement = None;
     }
 
@@ -210,7 +203,6 @@ impl<S> Appends<'_, S> {
     /// several batches in one request. `bytes` is the size of `request`.
     #[inline]
     fn pause_if_trailing(&mut self, request: &AppendEntriesRequest<Types>, bytes: usize, end: Instant) {
-        // `trailing` is set only for a follower that the leader doesn't need for its commits.
         let Some(trailing) = &mut self.trailing else { return };
         let log = &self.client.network.log;
         let reaches_end_of_log =
@@ -256,7 +248,6 @@ impl<S> Appends<'_, S> {
         let Flight { vote, acknowledged_end, bytes, .. } =
             self.in_flight.pop_front().expect("it has replied");
         self.bytes_in_flight -= bytes;
-        // The next request, if there is one, is now the oldest in flight, so its timeout starts.
         self.oldest_since = Instant::now();
         assert!(
             self.bytes_in_flight == 0 || !self.in_flight.is_empty(),
@@ -282,8 +273,7 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Decides, after a reply, whether this follower *trails*: whether it gets its entries less often, in
-    /// larger requests. That saves work if the leader has few cores.
+    /// Decides after each reply whether this follower trails.
     fn decide_trailing(&mut self, last_acknowledged: Option<Id>) {
         let Network { endpoint, log, trailing_permit, .. } = &self.client.network;
         if !endpoint.is_at_own_site(self.client.disk) {
@@ -332,15 +322,12 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Returns when the oldest request in flight times out.
     fn reply_deadline(&self) -> Option<Instant> {
         let oldest = self.in_flight.front()?;
-        // Allow a microsecond for each byte.
         let transfer_time = Duration::from_micros(oldest.bytes as u64);
         Some(self.oldest_since + APPEND_TIMEOUT + transfer_time)
     }
 
-    /// Polls the reply to the oldest request in flight. Stays pending if there is no such request.
     #[inline]
     fn poll_oldest_reply(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Reply>> {
         match self.in_flight.front_mut() {
@@ -349,7 +336,6 @@ impl<S> Appends<'_, S> {
         }
     }
 
-    /// Returns the earliest time at which `do_due_work` has something to do.
     #[inline]
     fn next_due(&self) -> Option<Instant> {
         let announcement_due = self.delayed_announcement.as_ref().map(|delayed| delayed.due);
@@ -388,8 +374,8 @@ impl<S> Appends<'_, S> {
 impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'_, S> {
     type Item = Appended;
 
-    /// Sends the requests that openraft has ready, and returns the next reply. While it waits for that reply,
-    /// it also does the timed work: it checks the reply's timeout, and sends the requests that were delayed.
+    /// While it waits for the next reply, this also checks its timeout, and sends the requests that were
+    /// delayed.
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Appended>> {
         let this = &mut *self;
         if this.has_failed {

@@ -5,11 +5,6 @@
 //!
 //! A node sends requests on the connections that it has dialled, and answers requests on those that it has
 //! accepted. Each connection begins with a `Greeting` from both sides.
-//!
-//! A *disk* is a node's data directory, which has a random id. Its *stamp* is a counter that keeps rising,
-//! and that peers remember. Its *lineage* is its id with its recent stamps. A disk is *outdated* if it lacks
-//! a stamp that a peer has seen, for example because it was restored from a backup. It may have forgotten its
-//! votes, so it must take a new id.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -58,7 +53,6 @@ impl Endpoint {
         F: Future<Output = ()> + Send + 'static,
     {
         self.spawn(Arc::clone(self).keep_accepting(respond));
-        // These are the stored addresses of members that aren't in the settings.
         let learned = lock(&self.learned_addresses).peers.clone();
         for address in self.settings.peers.values().chain(learned.values()) {
             self.ensure_dialling(address);
@@ -153,7 +147,6 @@ impl Endpoint {
         }
     }
 
-    /// Connects, exchanges greetings, and checks that neither node's disk is an outdated copy.
     async fn dial(self: &Arc<Self>, address: &str, max_silence: Duration) -> io::Result<(Socket, Greeting)> {
         let opening = self.world.dial(address).await?;
         // This node greets first, so it can't have judged the peer's disk yet.
@@ -162,8 +155,8 @@ impl Endpoint {
         let (socket, peer) = exchange_greetings(opening, &own).await?;
         self.refuse_other_cluster_or_same_id(&peer)?;
         self.refuse_outdated_disks(&own, &peer)?;
-        // The peer has found nothing wrong with this node's disk. Record that: if the disk turns out to be a
-        // copy, `settle_doubt` lets it keep its id only if every voter has vouched for it.
+        // If this disk turns out to be a copy, `settle_doubt` lets it keep its id only if every voter has
+        // vouched for it.
         self.identity.record_vouched_by(peer.lineage.disk);
         for address in &peer.known {
             self.ensure_dialling(address);
@@ -171,8 +164,7 @@ impl Endpoint {
         Ok((socket, peer))
     }
 
-    /// Checks the two greetings of a dialled connection, and fails if either node's disk is *outdated*: an
-    /// older copy, such as a restored backup. If this node's disk is outdated, the disk takes a new id.
+    /// Fails if either node's disk is an outdated copy. If this node's is, it takes a new id.
     fn refuse_outdated_disks(&self, own: &Greeting, peer: &Greeting) -> io::Result<()> {
         // A greeting's `is_outdated` is about the disk of its receiver.
         if peer.is_outdated {
@@ -194,7 +186,6 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Whether this node's disk has taken a new id since the node made this greeting.
     fn has_new_id_since(&self, own: &Greeting) -> bool {
         own.lineage.disk != self.identity.id()
     }
@@ -228,8 +219,6 @@ impl Endpoint {
         peer: &Greeting,
         mut receive: impl FnMut(u64, Bytes),
     ) -> io::Error {
-        // Each ping carries the *stamp* of this node's disk, a counter that keeps rising. The peer remembers
-        // the stamp, so that it notices if this node later comes back with an older copy of the disk.
         let make_ping = || self.identity.stamp();
         let read_message = |number: u64, body: Bytes| match number {
             PING => self.remember_stamp_in_ping(peer, &body),
@@ -245,7 +234,6 @@ impl Endpoint {
         }
     }
 
-    /// Remembers the stamp in a peer's ping. It lets this node recognise an older copy of the peer's disk.
     fn remember_stamp_in_ping(&self, peer: &Greeting, body: &[u8]) {
         if let Ok(stamp) = postcard::from_bytes(body) {
             self.identity.remember_stamp(peer.lineage.disk, stamp);
@@ -288,8 +276,7 @@ impl Endpoint {
         }
     }
 
-    /// Accepts connections for as long as the node runs. Each gets a task that exchanges greetings, and then
-    /// passes the peer's requests to `respond`.
+    /// Each accepted connection gets a task that exchanges greetings, and then passes requests to `respond`.
     async fn keep_accepting<R, F>(self: Arc<Self>, respond: R)
     where
         R: Fn(Incoming) -> F + Clone + Send + Sync + 'static,
@@ -317,7 +304,6 @@ impl Endpoint {
         }
     }
 
-    /// Exchanges greetings on an accepted connection, and makes this node dial the peer in turn.
     async fn greet_accepted(self: &Arc<Self>, opening: Opening) -> io::Result<(Socket, Greeting)> {
         let mut socket = opening.await?;
         let peer = read_greeting(&mut socket).await?;
@@ -341,7 +327,6 @@ impl Endpoint {
         Ok((socket, peer))
     }
 
-    /// Notes that a peer with this address has dialled this node, and keeps a connection to it in turn.
     fn dial_back(self: &Arc<Self>, address: &str, is_peer_outdated: bool) {
         self.ensure_dialling(address);
         self.peers.update(address, |state| {
@@ -372,13 +357,11 @@ impl Endpoint {
     }
 }
 
-/// Whether the node at this address has dialled this one within `ADDRESS_LIFETIME`.
 fn has_dialled_in_lately(address: &Address) -> bool {
     address.dialled_in_at.is_some_and(|at| at.elapsed() < ADDRESS_LIFETIME)
 }
 
-/// Finishes opening a dialled connection, sends the `own` greeting, and returns the socket with the peer's
-/// greeting. Fails if that takes longer than `OPEN_TIMEOUT`.
+/// Fails if opening the connection and the exchange take longer than `OPEN_TIMEOUT`.
 async fn exchange_greetings(opening: Opening, own: &Greeting) -> io::Result<(Socket, Greeting)> {
     let exchange = async {
         let mut socket = opening.await?;

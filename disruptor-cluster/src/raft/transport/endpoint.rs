@@ -1,7 +1,4 @@
 //! A node's end of its connections. Its replicas reach the other nodes through it.
-//!
-//! A `DiskId` identifies a node by its directory. A *learned* address is that of a peer which this node has
-//! been connected to, but which its settings don't name.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -33,6 +30,7 @@ pub(crate) struct Endpoint {
     pub(crate) has_few_cores: bool,
     pub(crate) identity: Arc<Identity>,
     pub(crate) peers: Peers,
+    /// The addresses of peers that this node has been connected to, but that its settings don't name.
     pub(super) learned_addresses: Mutex<Learned>,
     /// The seeds of the settings, and those that an operator has added since the start.
     pub(super) seeds: Mutex<BTreeSet<String>>,
@@ -96,7 +94,6 @@ impl Endpoint {
         self.is_closed.send_replace(true);
     }
 
-    /// Returns this node's disk id and name, by which the other nodes know it.
     pub(crate) fn member(&self) -> Member {
         Member { disk: self.identity.id(), name: self.settings.node.clone() }
     }
@@ -113,7 +110,6 @@ impl Endpoint {
             peers.iter().map(|peer| tokio::time::timeout(self.settings.lease, peer.link.call(&request)));
         let mut standings = Vec::new();
         for outcome in join_all(calls).await {
-            // The outer error is the timeout, and the inner error is a failed call.
             if let Ok(Ok(Reply::Standing(standing))) = outcome {
                 standings.push(*standing);
             }
@@ -152,9 +148,7 @@ impl Endpoint {
         learned
     }
 
-    /// Saves the learned addresses to a file whenever they change, for as long as the node runs. These are
-    /// the addresses of members that aren't in the settings. After a restart, this node needs the file to
-    /// find those members again.
+    /// After a restart, this node needs the file to find the members that aren't in its settings.
     pub(super) async fn keep_saving_learned_addresses(self: Arc<Self>) {
         let mut connected = self.peers.connected.subscribe();
         let mut stored = lock(&self.learned_addresses).clone();

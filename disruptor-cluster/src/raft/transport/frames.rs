@@ -1,7 +1,7 @@
 //! Writes and reads frames.
 //!
-//! A frame has a *head* and a body. The head is the body's length and the call's number, both `u64` and
-//! little-endian. A *call* here is a request to another node, and its reply has the same number.
+//! A frame has a head and a body. The head is the body's length and the call's number, both `u64` and
+//! little-endian. A reply has the number of its call.
 //!
 //! One thread runs all connections of a node, and its peers hold elections if it sends no pings for a lease.
 //! An entry can be as large as a request, so that thread must never process a large append in one go:
@@ -41,7 +41,6 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Encodes a frame, and adds it.
     pub(crate) fn push(&mut self, number: u64, body: &impl Serialize) {
         // Append to the last buffer while it is small, so that small frames share one write.
         let mut buffer = self.buffers.pop_if(|last| last.len() < BUFFER_BYTES).unwrap_or_default();
@@ -61,7 +60,6 @@ impl Output {
         self.buffers.extend(other.buffers);
     }
 
-    /// Writes and removes all frames.
     pub(crate) async fn write_to(&mut self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let mut steps = Steps::default();
         for buffer in self.buffers.drain(..) {
@@ -81,7 +79,6 @@ struct Steps {
 }
 
 impl Steps {
-    /// Counts `bytes` as read or written, and lets the other tasks run after every `STEP_BYTES`.
     async fn yield_if_due(&mut self, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= STEP_BYTES {

@@ -16,6 +16,7 @@ const MAGIC: [u8; 8] = [b'D', b'P', b'R', b'a', b'f', b't', 0, wire::VERSION];
 
 const MAX_GREETING_BYTES: u32 = 1 << 20;
 
+/// What each side sends first on a connection.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(crate) cluster: String,

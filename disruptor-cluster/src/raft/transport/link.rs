@@ -1,8 +1,7 @@
 //! Calls and replies on one connection.
 //!
-//! A *call* here is a request to another node, and not a service's call. Each call and each reply is a frame
-//! with the call's number. The dialling node calls, and the other replies in any order. Both send pings,
-//! which have the number 0.
+//! Each call and each reply is a frame with the call's number. The dialling node calls, and the other replies
+//! in any order. Both send pings, which have the number 0.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,6 +28,7 @@ pub(crate) const PING: u64 = 0;
 /// Counting pings instead of time keeps a node that was paused from blaming its peers.
 const MAX_SILENT_PINGS: u32 = 4;
 
+/// A connection to another node.
 #[derive(Default)]
 pub(crate) struct Link {
     state: Mutex<State>,
@@ -68,7 +68,6 @@ impl Link {
         }
     }
 
-    /// Encodes and queues a frame, unless the link is closed.
     pub(crate) fn send(&self, number: u64, body: &impl Serialize) {
         self.queue(|output| output.push(number, body));
     }
@@ -126,7 +125,6 @@ impl Link {
         Ok(decoded)
     }
 
-    /// Passes a reply to its caller.
     pub(crate) fn deliver_reply(&self, number: u64, reply: Bytes) {
         if let Some(caller) = lock(&self.state).calls.remove(&number) {
             // The caller may have lost interest.
@@ -177,7 +175,6 @@ impl Link {
         }
     }
 
-    /// Writes the queued frames to the socket, until that fails.
     async fn write(&self, mut socket: impl AsyncWrite + Unpin) -> io::Result<()> {
         let mut output = Output::default();
         loop {

@@ -1,7 +1,4 @@
 //! openraft's calls to the other replicas.
-//!
-//! A *call* here is a request to another node, and not a service's call. A *history* is the id of a Raft log,
-//! which an operator's recovery replaces with a new one. A *vote*, or `Ballot`, is a term with its leader.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -76,7 +73,6 @@ impl Network {
 pub(crate) struct Client {
     pub(super) network: Network,
     target: ReplicaId,
-    /// The id of the target node's data directory, which identifies that node among the peers.
     pub(super) disk: DiskId,
     backoff: Backoff,
 }
@@ -98,7 +94,6 @@ pub(super) fn unreachable(error: io::Error) -> Unreachable<Types> {
 }
 
 impl Client {
-    /// Returns the link to the target's node, which carries the calls. Fails if that node isn't connected.
     pub(super) fn link(&self) -> io::Result<Arc<Link>> {
         Ok(Arc::clone(&self.network.endpoint.peers.connected_by_disk(self.disk)?.link))
     }
@@ -107,8 +102,8 @@ impl Client {
         link.call(&self.request(message))
     }
 
-    /// Addresses a message to the target replica. The request names this replica's Raft group (`key`) and the
-    /// id of its Raft log (`history`). Replicas whose log ids differ must not exchange votes or entries.
+    /// The request names this replica's history, because different histories must not exchange votes or
+    /// entries.
     pub(super) fn request(&self, message: Protocol) -> Request {
         let history = self.network.log.state().history;
         Request::Group(self.network.key.clone(), history, Call::Raft(self.target, message))
@@ -142,7 +137,6 @@ impl Client {
         let mut by_follower = lock(&self.network.acknowledged);
         let recorded = by_follower.entry(self.target).or_default();
         let reported = Acknowledged { vote, next: next_index(last) };
-        // A later `vote` always wins. With the same `vote`, the higher `next` index wins.
         if reported >= *recorded {
             *recorded = reported;
         }
@@ -182,8 +176,7 @@ impl Client {
         let Reply::Vote(their_vote) = self.call(Protocol::Snapshot { vote, applied }).await? else {
             return Err(unexpected());
         };
-        // A vote names a term and that term's leader. If the follower accepts the snapshot, it replies with
-        // the `vote` that was sent.
+        // If the follower accepts the snapshot, it replies with the `vote` that was sent.
         let has_accepted = their_vote == vote;
         let acknowledged = if has_accepted { last } else { None };
         self.record_acknowledged(vote, acknowledged);

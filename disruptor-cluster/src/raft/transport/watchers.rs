@@ -1,6 +1,4 @@
 //! The followers of a leader. Each keeps a call open to it, so the leader notices when one is gone.
-//!
-//! A *call* here is a request that the leader leaves unanswered until it has news, and not a service's call.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! A replica's life: it opens its files, follows, perhaps leads, and begins again.
 //!
-//! A *run* lasts from the opening of the files to their closing. A stream that has led may have events that
-//! are never committed, so the run ends when a replica that has served stops leading.
+//! A stream that has led may have events that are never committed, so a run ends when a replica that has
+//! served stops leading.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -67,7 +67,6 @@ struct Wishes {
 }
 
 impl Wishes {
-    /// Whether the replica was told to stop, or its time to leave the group is up.
     fn is_time_to_stop(&self) -> bool {
         self.stop.is_some() || self.leave.is_some_and(|until| Instant::now() >= until)
     }
@@ -110,7 +109,6 @@ impl Group {
         commands: mpsc::Receiver<Command>,
         status_publisher: StatusPublisher,
     ) -> Self {
-        // `Node::close` waits until this count is 0. Dropping `_count` decrements it again.
         node.turns.running_groups.send_modify(|groups| *groups += 1);
         let _count = Counted(node.turns.running_groups.clone());
         let host = Arc::new(Mutex::new(host));
@@ -172,7 +170,7 @@ impl Group {
         Healer::new(Arc::clone(&self.site), Arc::clone(&self.node.endpoint), unhealed)
     }
 
-    /// Locks the host without waiting. Returns `None` while a job on another thread is calling the host.
+    /// Returns `None` while a job on another thread is calling the host.
     fn try_host(&self) -> Option<MutexGuard<'_, Box<dyn Host>>> {
         match self.host.try_lock() {
             Ok(host) => Some(host),
@@ -190,8 +188,7 @@ impl Group {
         self.node.endpoint.world.unblock(move || call(&mut **lock(&host))).await
     }
 
-    /// Applies `change` to the published status, and passes the queued log lines to the application (`host`).
-    /// If the host is busy, the lines stay queued for the next call.
+    /// Also passes the queued log lines to the host, unless it is busy.
     fn publish_status(&mut self, is_available: bool, change: impl FnOnce(&mut Status)) {
         let lines_about_change = self.status_publisher.publish_status(is_available, change);
         self.log_queue.extend(lines_about_change);
@@ -229,13 +226,11 @@ impl Group {
         });
     }
 
-    /// Records a command in `wishes`, the pending requests on which the leader's or the follower's loop acts.
-    /// Each `limit` is the time that its command may take.
+    /// Records a command in `wishes`, on which the leader's or the follower's loop acts.
     fn handle_command(&mut self, command: Option<Command>) {
         let deadline_in = |limit: Duration| Some(Instant::now() + limit.min(MAX_WISH_TIME));
         match command {
             Some(Command::Promote(limit)) => self.wishes.promote = deadline_in(limit),
-            // The request has expired while it was queued.
             Some(Command::Resolve(asked_at)) if asked_at.elapsed() >= RESOLVE_TIMEOUT => {}
             Some(Command::Resolve(asked_at)) => {
                 self.wishes.resolve = Some(asked_at + RESOLVE_TIMEOUT);

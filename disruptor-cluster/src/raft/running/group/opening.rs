@@ -21,7 +21,6 @@ use crate::raft::storage::store::{Line, Repair, Seed, Store};
 use crate::raft::transport::network::Network;
 use crate::raft::transport::watchers::Watchers;
 
-/// Returns the damage that has caused this error, if damage is the cause.
 fn damage_behind(error: &io::Error) -> Option<Damage> {
     error.get_ref()?.downcast_ref::<Error>()?.damage()
 }
@@ -78,7 +77,6 @@ impl Group {
         opened
     }
 
-    /// Starts openraft and the replica's tasks on the open files, and follows or leads until the run ends.
     async fn run_on(
         &mut self,
         node: &Node,
@@ -127,8 +125,8 @@ impl Group {
         self.host_has_stream = true;
     }
 
-    /// Begins a new Raft log, a *history*, with this replica as its only voter. Returns false, and changes
-    /// nothing, if the deadline in `seed` has passed.
+    /// Begins a history with this replica as its only voter. Returns false, and changes nothing, if the
+    /// deadline in `seed` has passed.
     async fn begin_history(&mut self, store: &Store, seed: Seed) -> io::Result<bool> {
         // Once the deadline has passed, the other replicas may be back, and may have acknowledged events. A
         // new history would drop those events.
@@ -156,12 +154,9 @@ impl Group {
         let Node { endpoint, turns, config, .. } = &*self.node;
         let machine = store.machine.clone();
         let log = machine.log.clone();
-        // While this replica leads, each follower keeps one call open to it. `watchers` tracks those
-        // followers.
         let watchers = Watchers::default();
         let network_orders = orders.clone();
-        // The network calls this if a peer reports that a recovery has replaced this replica's Raft log. The
-        // order `SUPERSEDED` reopens the replica with an empty log. Sending fails only if the run is over.
+        // Sending fails only if the run is over.
         let on_superseded = move || _ = network_orders.send(SUPERSEDED);
         let network = Network::new(
             Arc::clone(endpoint),
@@ -198,7 +193,6 @@ impl Group {
         })
     }
 
-    /// Tries to repair the recorded damage, if any, while the stream is closed.
     async fn heal(&mut self) {
         let Some(unhealed) = self.unhealed.clone() else { return };
         match self.healer(unhealed).heal().await {

@@ -18,9 +18,10 @@ use crate::raft::running::replica::{Order, Phase, Replica};
 use crate::raft::storage::store::{Repair, Store};
 use crate::replication::Task;
 
-/// For how long a group counts as active.
+/// For how long a group counts as active after it has started, or something has happened in it.
 const ACTIVE_TIME: Duration = Duration::from_millis(300);
 
+/// Lasts from the opening of a replica's files to their closing.
 pub(super) struct Run<'a> {
     node: &'a Node,
     pub(super) store: &'a Store,
