@@ -1,7 +1,4 @@
 //! What a route requires, who has sent a request, and what that caller may do.
-//!
-//! A token's *grant* has its holder's name, its role and its *scope*: the pipelines that it may use. A token
-//! is *scoped* if it is limited to some pipelines, and it *covers* those in its scope.
 
 use std::borrow::Cow;
 use std::convert::Infallible;
@@ -82,8 +79,7 @@ impl Rules {
     pub(super) fn new(lines: &[Line]) -> Self {
         let mut router = matchit::Router::new();
         for (index, &Line { path, .. }) in lines.iter().enumerate() {
-            // `router` accepts each path only once. So insert all methods of a path at its first line, and
-            // skip its later lines.
+            // `router` accepts each path only once, so all methods of a path are inserted at its first line.
             let is_path_inserted = lines[..index].iter().any(|line| line.path == path);
             if is_path_inserted {
                 continue;
@@ -126,6 +122,7 @@ pub(super) struct Caller {
 /// The token of a request. A request has no token if the server has none, or if the route is public.
 #[derive(Clone, Debug)]
 pub(super) struct Access {
+    /// What the request's token or ticket may do: its holder's name, its role and its scope.
     pub(super) grant: Option<Arc<Token>>,
 }
 
@@ -149,6 +146,7 @@ impl Access {
         self.grant.as_ref().map(|grant| grant.caller())
     }
 
+    /// Whether the token is limited to some pipelines.
     pub(super) fn is_scoped(&self) -> bool {
         self.grant.as_ref().is_some_and(|grant| grant.pipelines.is_some())
     }

@@ -1,8 +1,4 @@
 //! The routes for backups. `docs/reference/formats.md` describes the records and the order of the requests.
-//!
-//! A pipeline's *targets* are the pipelines whose events it causes, such as those that its stages publish to.
-//! Its *identity* is its instance, leader and epoch. The client compares the identity between responses, to
-//! notice that the pipeline was replaced or its leader has changed.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -73,8 +69,7 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
         }
         let services = app.pipelines.services().clone();
         let pipelines = all_targets.into_iter().map(|(name, mut targets)| {
-            // A pipeline's *targets* are the pipelines in which it causes events. For a service, they include
-            // the services that it sends messages to.
+            // A service also causes events in the services that it sends messages to.
             if let Some(host) = services.get(&name) {
                 targets.extend(host.backend.receivers());
             }
@@ -85,23 +80,20 @@ pub(super) async fn list_backup_sources(State(app): State<Shared>) -> Result<Res
     Ok(json(&sources.await?))
 }
 
-/// Maps each pipeline's name to its targets: the pipelines in which it causes events, for example by
-/// publishing to them.
+/// Maps each pipeline's name to its targets. The definition of an open pipeline takes precedence over the one
+/// in `replicated`, the cluster's list, and that over the one in the pipeline's directory.
 ///
-/// `replicated` is the cluster's list of pipelines. The caller holds the lock from `lock_changes`.
+/// The caller holds the lock from `lock_changes`.
 fn targets_by_pipeline(
     app: &Shared,
     replicated: BTreeMap<String, Option<Definition>>,
 ) -> BTreeMap<String, Vec<String>> {
-    // `failures` are the pipelines that have failed to open. A failover doesn't take the lock, so a pipeline
-    // can move between `open` and `failures` right now, in either direction. Read `failures` both before and
-    // after `open`, so that no such move hides a pipeline.
+    // A failover doesn't take the lock, so a pipeline can move between `open` and `failures` right now, in
+    // either direction. Read `failures` both before and after `open`, so that no such move hides a pipeline.
     let mut failures = app.pipelines.failures();
     let open = app.pipelines.list();
     failures.extend(app.pipelines.failures());
 
-    // The targets follow from a pipeline's definition. Prefer the definition of the open pipeline, then the
-    // one in `replicated`, and last the one in the pipeline's directory.
     let mut all = BTreeMap::new();
     for hosted in &open {
         let definition = hosted.pipeline.spec();
@@ -213,8 +205,7 @@ pub(super) async fn export_events(
     Query(query): Query<ExportQuery>,
     request: Request,
 ) -> Result<Response> {
-    // `query.last` and `query.checksum` identify the last event that the client already has. That event can
-    // be verified only with both, so it is ignored if either is missing or the checksum exceeds a `u32`.
+    // The client's last event can be verified only with both its sequence and its checksum.
     let checksum = query.checksum.and_then(|checksum| u32::try_from(checksum.0).ok());
     let last_sequence = query.last.map(|last| last.0 as Sequence);
     let to = query.to.map(|to| to.0 as Sequence);
@@ -235,8 +226,7 @@ fn caller(request: &Request) -> Caller {
 
 /// Streams the records of an export. A standby forwards the request to the leader.
 async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response> {
-    // `owner` is the pipeline whose leader must answer, usually `name` itself. But the stages of a replicated
-    // service's outputs run on the service's leader. So for such outputs, `owner` is the service.
+    // The stages of a replicated service's outputs run on the service's leader, so that leader must answer.
     let service = replicated_service(&app, name)?;
     let owner = service.as_deref().unwrap_or(name);
     let caller = caller(&request);
@@ -246,9 +236,8 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         let forwarded = leader.forward(&app, caller, Request::from_parts(head, Body::empty())).await?;
         return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
     }
-    // Another server may have become the leader without this one knowing. This call confirms with
-    // the cluster that this server has every committed event. The pipeline may be reopened meanwhile, so
-    // `find` it only afterwards.
+    // Another server may have become the leader without this one knowing. The pipeline may be reopened during
+    // this call, so `find` it only afterwards.
     catch_up_with_leader(&app, owner).await?;
     let identity = identity_bounds(&app, owner)?;
     let hosted = find(&app, name)?;
@@ -271,7 +260,6 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
 /// Returns the service that this pipeline belongs to, if it has one and the service's log is replicated.
 fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>> {
     let Some(service) = find(app, name)?.pipeline.spec().service.clone() else { return Ok(None) };
-    // A service's log is the pipeline with the service's name.
     let is_replicated = app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.has(&service));
     Ok(if is_replicated { Some(service) } else { None })
 }
@@ -294,8 +282,8 @@ async fn reserve_for_export(app: &Shared, name: &str, caller: Caller) -> Result<
     Ok(memory)
 }
 
-/// Begins an export, and returns the response that streams its records. `identity` identifies the pipeline
-/// and its leader for the client. The response keeps `memory` reserved while it is sent.
+/// Begins an export, and returns the response that streams its records. The response keeps `memory` reserved
+/// while it is sent.
 async fn stream_records(
     hosted: Arc<Hosted>,
     identity: Bounds,
@@ -380,12 +368,12 @@ impl Piece {
     }
 }
 
-/// Returns `Bounds` that only identify the pipeline and, if it is replicated, its leader. The range of events
-/// is left empty.
+/// Returns `Bounds` with an empty range of events and the pipeline's identity: its instance and, if it is
+/// replicated, its leader and epoch. The client compares the identity between responses, to notice that the
+/// pipeline was replaced or its leader has changed.
 ///
 /// Fails unless this server leads the pipeline and can commit events.
 fn identity_bounds(app: &Shared, name: &str) -> Result<Bounds> {
-    // `instance` tells this pipeline apart from earlier and later ones with the same name.
     let instance = find_as_leader(app, name)?.instance.map(|it| it.to_string()).unwrap_or_default();
     let mut bounds = build!(Bounds { format: FORMAT, instance });
     if let Some(cluster) = &app.cluster
@@ -451,8 +439,7 @@ pub(super) async fn restore_pipeline(
             return Err(failure);
         }
     };
-    // With `query.check`, the client only asks whether a restore would work, and `unpack` has checked the
-    // definition. If the body had no definition, continue, so that `finish` reports that error.
+    // If the body had no definition, continue, so that `finish` reports that error.
     if query.check && unpacker.definition().is_some() {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
@@ -478,7 +465,6 @@ async fn unpack(
     body: &mut Body,
 ) -> Result<Unpacker> {
     let mut unpacker = Unpacker::new(app.pipelines.directory(), name);
-    // The bytes that have arrived, but aren't a complete record yet.
     let mut buffer = Vec::new();
     while let Some(chunk) = memory.next_chunk(body, app.settings().limits.read_timeout.0).await? {
         reserve_for_buffer(memory, buffer.len() + chunk.len()).await?;
@@ -512,7 +498,6 @@ async fn reserve_for_buffer(memory: &mut BodyMemory<'_>, buffer_bytes: usize) ->
 
 /// Removes the first record from a buffer, and returns it. Returns `None` if that record is incomplete.
 fn take_record(buffer: &mut Vec<u8>) -> Option<Vec<u8>> {
-    // A record begins with a fixed number of bytes that give its whole size.
     let size = Record::size(buffer.first_chunk()?);
     if size > buffer.len() as u64 {
         return None;
@@ -523,9 +508,8 @@ fn take_record(buffer: &mut Vec<u8>) -> Option<Vec<u8>> {
     Some(record)
 }
 
-/// Passes a record to an unpacker, on a thread that may block, and returns the unpacker. If the record is the
-/// pipeline's definition, this also checks that the pipeline can be restored. `as_local` says to restore even
-/// a replicated pipeline as a local one.
+/// Passes a record to an unpacker, on a thread that may block. If the record is the pipeline's definition,
+/// this also checks that the pipeline can be restored.
 async fn add_record(
     app: &Shared,
     mut unpacker: Unpacker,
@@ -547,7 +531,7 @@ async fn add_record(
 }
 
 /// Brings this server up to date with the cluster's list of pipelines for this one name, so that a restore
-/// can tell whether the pipeline exists. `as_local` restores even a replicated pipeline as a local one.
+/// can tell whether the pipeline exists.
 fn catch_up_for_restore(app: &Shared, definition: &Definition, as_local: bool) -> Result {
     let Some(cluster) = &app.cluster else { return Ok(()) };
     let will_replicate = definition.is_replicated() && !as_local;

@@ -16,9 +16,8 @@ pub(super) async fn blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send +
     tokio::task::spawn_blocking(run).await.map_err(failed)
 }
 
-/// Blocks until the pipeline's *notes* are replicated. Notes are small named values in which a request saves
-/// a change, such as a stop of the stages. The change survives a failover only once it is replicated. After
-/// `NOTES_TIMEOUT`, this fails with an error that asks the client to retry.
+/// Blocks until the pipeline's notes are replicated, because only then does a change that a request has saved
+/// in them survive a failover. After `NOTES_TIMEOUT`, this fails with an error that asks the client to retry.
 pub(super) fn wait_for_replicated_notes(hosted: &Hosted) -> Result {
     if hosted.pipeline.stream().wait_for_notes(NOTES_TIMEOUT) {
         return Ok(());

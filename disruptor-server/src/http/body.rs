@@ -1,8 +1,4 @@
 //! Keeps the bodies of requests and responses within the memory budget.
-//!
-//! The budget has a separate *part* for each `Use`, and small and large requests use different parts. To
-//! *reserve* memory is to get it only if the budget has room. To *charge* memory is to count it even if there
-//! is no room.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -84,7 +80,8 @@ struct Pace {
     bytes: usize,
 }
 
-/// Returns the part of the budget from which a request of this size gets its memory.
+/// Returns the part of the budget from which a request of this size gets its memory. A reservation can't move
+/// between parts.
 fn budget_part(bytes: usize) -> Use {
     if bytes <= MAX_SMALL_BYTES { Use::SmallRequests } else { Use::Requests }
 }
@@ -128,7 +125,6 @@ impl<'a> BodyMemory<'a> {
     /// Makes all reads return the decompressed body, so that limits apply after decompression. Pass `None` if
     /// the body isn't compressed.
     pub(super) fn decompressing(self, decompressor: Option<Box<BodyDecompressor>>) -> Self {
-        // The decompressor's reservation starts empty, and grows before each step as needed.
         let reserve =
             |decompressor| Decompression { decompressor, reservation: self.account().empty(Use::Requests) };
         Self { decompression: decompressor.map(reserve), ..self }
@@ -170,15 +166,12 @@ impl<'a> BodyMemory<'a> {
         {
             held.resize(bytes);
         } else {
-            // There is no reservation yet, or the request changes between small and large. Small and large
-            // requests use different parts of the budget, so a new reservation is needed.
             self.reservation = Some(self.account().charge(budget_part(bytes), bytes));
         }
         self.bytes = bytes;
     }
 
-    /// Whether the request still uses the same part of the budget if its size changes to `bytes`. Small and
-    /// large requests use different parts, and a reservation can't move between them.
+    /// Whether the request still uses the same part of the budget if its size changes to `bytes`.
     fn stays_in_budget_part(&self, bytes: usize) -> bool {
         budget_part(bytes) == budget_part(self.bytes)
     }
@@ -196,7 +189,6 @@ impl<'a> BodyMemory<'a> {
         Box::pin(self.grow(bytes)).await
     }
 
-    /// Waits until the budget has room, and enlarges the reservation to `bytes`. Fails if the wait times out.
     async fn grow(&mut self, bytes: usize) -> Result {
         let is_large = bytes > MAX_SMALL_BYTES;
         // No request can get more than `max_bytes`, so waiting would be useless.
@@ -205,7 +197,6 @@ impl<'a> BodyMemory<'a> {
         }
         let mut reservation = self.take_reservation_for(bytes);
         if !resize_patiently(&mut reservation, bytes).await {
-            // The request fails, so also release the memory that was counted for it so far.
             self.charge_total(0);
             return Err(refuse_for_memory(self.app, "the server has no memory for this request now"));
         }
@@ -214,9 +205,8 @@ impl<'a> BodyMemory<'a> {
         Ok(())
     }
 
-    /// Returns a reservation that can be resized to `bytes`. Small and large requests use different parts of
-    /// the budget, so this takes the request's reservation only if it is in the right part. Otherwise it
-    /// returns a new, empty one.
+    /// Takes the request's reservation if it is in the part of the budget for `bytes`, and otherwise returns
+    /// an empty one.
     fn take_reservation_for(&mut self, bytes: usize) -> Reservation {
         if self.stays_in_budget_part(bytes)
             && let Some(held) = self.reservation.take()
@@ -240,7 +230,6 @@ impl<'a> BodyMemory<'a> {
         Box::pin(self.decompress(body, read_timeout)).await
     }
 
-    /// Returns the next chunk of decompressed data, or `None` at the body's end.
     async fn decompress(&mut self, body: &mut Body, read_timeout: Duration) -> Result<Option<Bytes>> {
         loop {
             // A few compressed bytes can take much CPU time, so let other requests run between the steps.
@@ -251,11 +240,10 @@ impl<'a> BodyMemory<'a> {
             // `step` refuses a body that expands too much, unless the output stays within this size.
             let always_allowed_bytes = settings.limits.max_request.0;
             match decompression.decompressor.step(always_allowed_bytes)? {
-                // The step has produced nothing, so take another.
                 Step::Output(chunk) if chunk.is_empty() => {}
                 Step::Output(chunk) => {
-                    // A client is refused if it fills its reserved memory too slowly, as measured by `pace`.
-                    // Decompressed bytes fill that memory too, so count them.
+                    // Decompressed bytes fill the reserved memory too, so they count towards the client's
+                    // pace.
                     self.pace.bytes += chunk.len();
                     return Ok(Some(chunk));
                 }
@@ -268,7 +256,6 @@ impl<'a> BodyMemory<'a> {
         }
     }
 
-    /// Passes the next compressed chunk, or the body's end, to the decompressor.
     async fn feed_decompressor(&mut self, body: &mut Body, read_timeout: Duration) -> Result {
         let chunk = self.receive_at_pace(body, read_timeout).await?;
         if let Some(decompression) = &mut self.decompression {
@@ -302,8 +289,7 @@ impl<'a> BodyMemory<'a> {
     /// if it holds memory that other requests are waiting for.
     async fn receive_at_pace(&mut self, body: &mut Body, read_timeout: Duration) -> Result<Option<Bytes>> {
         let for_decompressor = self.decompression.as_ref().map(|decompression| &decompression.reservation);
-        // `until_too_slow` needs the request's memory account. The body's reservation and the decompressor's
-        // both lead to it, so take whichever exists.
+        // Both reservations have the same account.
         let Some(any_reservation) = self.reservation.as_ref().or(for_decompressor) else {
             // A request without a reservation keeps nobody waiting, so only `read_timeout` applies.
             return next_raw_chunk(body, read_timeout).await;
@@ -368,7 +354,6 @@ impl<'a> BodyMemory<'a> {
             }
             whole.extend_from_slice(&chunk);
         }
-        // Free the buffer's spare capacity, and reduce the reservation to match.
         whole.shrink_to_fit();
         self.charge_total(COPIES * whole.len());
         Ok(Some(whole.into()))
@@ -390,7 +375,6 @@ impl<'a> BodyMemory<'a> {
                 doubled.min(limit).min(largest_affordable)
             }
         };
-        // Whatever the caps above, the buffer must hold what has arrived.
         capacity.max(received)
     }
 
@@ -427,8 +411,7 @@ impl Pace {
     /// Completes once a client sends its body too slowly while other requests are waiting for memory.
     /// `held_bytes` is the memory that the client's request has reserved.
     async fn until_too_slow(&mut self, held_bytes: usize, account: &Account) {
-        // A request reserves `COPIES` times the size of its body. The client must be fast enough to send that
-        // body within `MAX_PERIODS` measuring periods.
+        // A request reserves `COPIES` times the size of its body.
         let body_bytes = held_bytes / COPIES;
         let min_bytes_per_period = body_bytes / MAX_PERIODS;
         loop {
@@ -439,9 +422,8 @@ impl Pace {
         }
     }
 
-    /// Waits for the end of the current measuring period, which lasts `TICKS_PER_PERIOD` ticks. Returns the
-    /// number of bytes that arrived in it, and starts the next period. If this future is dropped, the next
-    /// call continues the same period, because `self` keeps the count of ticks.
+    /// Waits for the end of the current period, and returns the number of bytes that arrived in it. If this
+    /// future is dropped, the next call continues the same period.
     async fn finish_period(&mut self) -> usize {
         let timer = self.timer.get_or_insert_with(start_ticking);
         while self.ticks < TICKS_PER_PERIOD {
@@ -453,7 +435,6 @@ impl Pace {
     }
 }
 
-/// Returns a timer that ticks after every `TICK`, and doesn't catch up on missed ticks.
 fn start_ticking() -> Interval {
     let mut timer = interval_at(Instant::now() + TICK, TICK);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -581,8 +562,8 @@ pub(super) fn with_reservation(
 ) -> Response {
     let account = reservation.account().clone();
     let reserved = Arc::new(Reserved { body, _reservation: Some(reservation) });
-    // The response's body owns `reserved`, and drops it once the body is sent. The connection takes `Unsent`
-    // from the response, and uses this weak reference to see whether that has happened.
+    // The response's body drops `reserved` once it is sent, which the connection sees through this weak
+    // reference.
     head.extensions.insert(Unsent { body: Arc::downgrade(&reserved), account });
     Response::from_parts(head, Bytes::from_owner(SharedBody(reserved)).into())
 }
@@ -609,7 +590,6 @@ impl Unsent {
         let started = Instant::now();
         loop {
             tokio::time::sleep(SEND_TIMEOUT).await;
-            // The connection drops the body once it has written it.
             let is_sent = self.body.strong_count() == 0;
             if is_sent {
                 return std::future::pending().await;

@@ -1,6 +1,4 @@
 //! The preconditions of requests that only read (RFC 9110, section 13).
-//!
-//! A *tag* is the value of an `ETag`. The *current* tag is the one in the response to the request.
 
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
@@ -38,8 +36,8 @@ fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     if values.is_empty() { None } else { Some(values.join(",")) }
 }
 
-/// Whether a comma-separated list of tags has `*` or one of the current tags. Quotes are optional, as they
-/// are in a publish request.
+/// Whether a comma-separated list of entity tags has `*` or one of `current`, the response's tags. Quotes are
+/// optional, as they are in a publish request.
 fn has_tag(list: &str, current: &[&str], comparison: Comparison) -> bool {
     list.split(',').map(str::trim).any(|listed| {
         let listed = match comparison {
@@ -86,14 +84,13 @@ impl Conditions {
         {
             return precondition_failed(tag);
         }
-        // A response that is marked `Volatile` can change while its tag stays the same, so the client's copy
-        // may be stale. Ignore the tag of such a response. `If-None-Match` then matches only with `*`.
+        // The client's copy of a `Volatile` response may be stale, so `If-None-Match` matches it only with
+        // `*`.
         let is_volatile = response.extensions().get::<Volatile>().is_some();
         let reliable_tags = if is_volatile { &[] } else { &tags[..] };
         if let Some(cached_tags) = &self.if_none_match
             && has_tag(cached_tags, reliable_tags, Comparison::Weak)
         {
-            // A 304 has no body, and so no content type. It keeps the other headers, such as `ETag`.
             response.headers_mut().remove(CONTENT_TYPE);
             *response.status_mut() = StatusCode::NOT_MODIFIED;
             *response.body_mut() = Body::empty();

@@ -1,8 +1,4 @@
 //! Dead letters: the events that a stage failed to handle.
-//!
-//! A *resend* publishes a dead letter's event again, under a new sequence. A *retry* makes a consumer group
-//! deliver the event again, under its old sequence. A dead letter is *open* until it is *settled*, that is,
-//! resent, retried or dismissed. Settlements are saved in the stream's notes.
 
 use std::sync::Arc;
 
@@ -68,7 +64,7 @@ struct DeadLetterPage {
     letters: Vec<disruptor_api::DeadLetter>,
 }
 
-/// Appends a dead letter as one line of JSON. `settlement` says if it was sent again or dismissed.
+/// Appends a dead letter as one line of JSON.
 fn write_letter(
     letter: &DeadLetter<'_>,
     settlement: Option<Settlement>,
@@ -178,8 +174,6 @@ impl Listing<'_> {
     /// Appends the selected dead letters, oldest first, until the response is full.
     fn add_oldest_first(&mut self, letters: &DeadLetters) -> Result {
         let from = self.query.from.map_or(0, |from| from.0 as Sequence);
-        // Read only from the first to the last number that the response may include. By default, it omits the
-        // dead letters that were sent again or dismissed.
         let Some(first) = self.first_candidate(from) else { return Ok(()) };
         let Some(last) = self.last_candidate(Sequence::MAX) else { return Ok(()) };
         letters.read_while(first, |letter| {
@@ -197,7 +191,6 @@ impl Listing<'_> {
             None => newest,
         };
         // `letters` can only be read forwards. So step back one block at a time, and reverse each block.
-        // After the block with dead letter 0, `highest_unread` is -1, and the loop ends.
         while let Some(block_last) = self.last_candidate(highest_unread)
             && block_last >= 0
         {
@@ -230,7 +223,6 @@ impl Listing<'_> {
         })?;
         for number in wanted.into_iter().rev() {
             let Some(has_room) = letters.get(number, |letter| self.add_if_wanted(letter))? else {
-                // The dead letter is gone, so the response ends here.
                 return Ok(false);
             };
             if !has_room {
@@ -240,8 +232,6 @@ impl Listing<'_> {
         Ok(true)
     }
 
-    /// Returns the lowest number, `from` or above, that the response may include, if there is one. Unless
-    /// `includes_settled` is set, that must be a dead letter that is still open: not sent again or dismissed.
     fn first_candidate(&self, from: Sequence) -> Option<Sequence> {
         if self.includes_settled {
             return Some(from);
@@ -249,8 +239,6 @@ impl Listing<'_> {
         self.settlements.open_numbers().range(from..).next().copied()
     }
 
-    /// Returns the highest number, `up_to` or below, that the response may include, if there is one. Unless
-    /// `includes_settled` is set, that must be a dead letter that is still open: not sent again or dismissed.
     fn last_candidate(&self, up_to: Sequence) -> Option<Sequence> {
         if self.includes_settled {
             return Some(up_to);
@@ -258,7 +246,6 @@ impl Listing<'_> {
         self.settlements.open_numbers().range(..=up_to).next_back().copied()
     }
 
-    /// Whether the query selects this dead letter.
     fn is_wanted(&self, letter: &DeadLetter<'_>) -> bool {
         if let Some(wanted_stage) = &self.query.stage
             && wanted_stage != letter.consumer
@@ -296,8 +283,8 @@ fn letter_not_found(number: Sequence) -> ApiError {
 }
 
 impl RequestedLetter {
-    /// Reads the dead letter with this number, and its settlement, which says whether it was sent again or
-    /// dismissed. Fails with 404 if there is no such dead letter.
+    /// Reads the dead letter with this number, and its settlement. Fails with 404 if there is no such dead
+    /// letter.
     fn find(hosted: &Hosted, number: Sequence) -> Result<Self> {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| letter_not_found(number))?;
         let look_up = |settlements: &Settlements| {
@@ -325,8 +312,8 @@ impl RequestedLetter {
         }
     }
 
-    /// Publishes the event again, unless it has been resent already. `data` replaces its data, unless it is
-    /// empty.
+    /// Publishes the event again under a new sequence, unless it has been resent already. `data` replaces its
+    /// data, unless it is empty.
     fn resend(&self, hosted: &Hosted, data: &[u8]) -> Result<Published> {
         let stream = hosted.pipeline.stream();
         let correction = if data.is_empty() { None } else { Some(to_json_line(data)?) };
@@ -378,8 +365,8 @@ impl RequestedLetter {
         Err(ApiError::conflict(detail).help(help))
     }
 
-    /// Makes the consumer group that gave up on the event deliver it again, unless the event has been retried
-    /// or resent already. The caller must record a new retry with `settle`.
+    /// Makes the consumer group that gave up on the event deliver it again under its old sequence, unless the
+    /// event has been retried or resent already. The caller must record a new retry with `settle`.
     fn retry_once(&self, hosted: &Hosted) -> Result<Published> {
         let (number, stream) = (self.number, hosted.pipeline.stream());
         let Some(group) = self.stage.strip_prefix(GROUP_STAGE_PREFIX) else {
@@ -396,8 +383,8 @@ impl RequestedLetter {
         Ok(build!(Published { sequence, events: 1, duplicate: false }))
     }
 
-    /// If `settlement` says that the event was resent (published again), returns the event's new sequence.
-    /// Returns `None` if there was no resend, or if the stream has lost the resent event.
+    /// If `settlement` says that the event was resent, returns the event's new sequence. Returns `None` if
+    /// there was no resend, or if the stream has lost the resent event.
     fn earlier_resend(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
         let Some(Settlement::Sent(sequence)) = settlement else { return None };
         if self.is_retry(sequence) {
@@ -432,7 +419,6 @@ impl RequestedLetter {
                 let is_the_resent_event = event.id().is_some_and(|id| self.is_id_of_resend(id));
                 !is_the_resent_event
             }
-            // The stream now ends before this sequence.
             Ok(None) => true,
             // Retention has removed the event, or the read has failed. Neither counts as a loss.
             Err(_) => false,
@@ -454,7 +440,7 @@ impl RequestedLetter {
         sequence.parse::<Sequence>() == Ok(self.event.sequence)
     }
 
-    /// Marks dead letters of the event as sent again or dismissed. `scopes` says which ones.
+    /// Settles the event's dead letters that `scopes` cover.
     fn settle(&self, hosted: &Hosted, scopes: &[&str], settlement: Settlement) -> Result {
         let saved = hosted.settlements.settle(&self.letters, scopes, self.event, settlement);
         saved.map_err(|error| {
@@ -468,7 +454,6 @@ fn duplicate_of(sequence: Sequence) -> Published {
     build!(Published { sequence, events: 1, duplicate: true })
 }
 
-/// The error for when the settlements of dead letters can't be read.
 fn unreadable(error: std::io::Error) -> ApiError {
     ApiError::new(
         StatusCode::INTERNAL_SERVER_ERROR,
@@ -553,8 +538,8 @@ pub(super) async fn retry(
         if !duplicate {
             letter.settle(&hosted, &[&letter.scope], Settlement::Sent(sequence))?;
         }
-        // Now replicate the mark. Wait even if this request is a duplicate, because the earlier request's
-        // mark might not be replicated yet.
+        // Wait even if this request is a duplicate, because the earlier request's mark might not be
+        // replicated yet.
         wait_for_replicated_notes(&hosted)
     };
     blocking(settle).await??;
@@ -589,7 +574,6 @@ pub(super) async fn dismiss(
     let hosted = find_as_leader(&app, &pipeline)?;
     let dismiss = move || {
         let letter = RequestedLetter::find(&hosted, number)?;
-        // If the dead letter was already sent again or dismissed, leave it as it is.
         if letter.settlement.is_none() {
             letter.settle(&hosted, &[&letter.scope], Settlement::Dismissed)?;
         }

@@ -8,11 +8,6 @@
 //!
 //! A forwarded request is admitted only by the server that its client has called. The frames of a
 //! relayed WebSocket are admitted by the leader, because the relay doesn't parse them.
-//!
-//! A request's *credential* is a token or a *ticket*: a short-lived, signed credential that the holder of a
-//! token issues for one pipeline or service. A *grant* is what a credential may do: its role, and its
-//! *scope*, the pipelines that it may use. A route's `Reach` says how the scope applies to that route. A
-//! `Policy` is the server's settings, which a *reload* of the configuration replaces.
 
 mod credentials;
 mod origin;
@@ -193,10 +188,7 @@ fn identify_for_route(
     method: &Method,
     pipeline: Option<&str>,
 ) -> Result<Arc<Token>> {
-    // A plain ticket names no user. It must be signed for reading this pipeline, or for connecting to this
-    // service. `None` means that the route accepts no plain ticket.
     let plain_purpose = pipeline.and_then(|name| plain_ticket_purpose(reach, method, name));
-    // Only a service's routes accept a ticket that names a user. It must be signed for that service.
     let user_service = if reach == Reach::Service { pipeline } else { None };
     let tickets = Tickets { plain_purpose: plain_purpose.as_deref(), user_service };
     identify(policy, credential(headers), tickets)
@@ -215,9 +207,8 @@ fn require_scope(app: &App, access: &Access, reach: Reach, pipeline: Option<&str
 }
 
 /// Returns the text that a plain ticket (one that names no user) must be signed for, or `None` if the route
-/// accepts no plain ticket.
+/// accepts no plain ticket. Such a ticket allows either reading a pipeline, or connecting to a service.
 fn plain_ticket_purpose(reach: Reach, method: &Method, pipeline: &str) -> Option<String> {
-    // A plain ticket allows either reading a pipeline, or connecting to a service, which is a GET.
     let reads = reach == Reach::PipelineOrTicket;
     let connects = reach == Reach::Service && method.is_safe();
     if reads || connects { Some(ticket_purpose(pipeline, connects)) } else { None }
@@ -228,7 +219,6 @@ pub(super) fn allowed_methods(path: &str) -> Option<HeaderValue> {
     // No route has the method OPTIONS, so the search fails with the methods that the path accepts.
     let Err(accepted) = RULES.find(&Method::OPTIONS, path) else { return None };
     let methods = accepted.iter().map(|(method, _rule)| method);
-    // The route for GET also serves HEAD.
     let names: Vec<_> =
         methods.map(|method| if method == Method::GET { "GET,HEAD" } else { method.as_str() }).collect();
     names.join(",").try_into().ok()
@@ -276,8 +266,7 @@ fn loss_of_role(
     let mut reloads = app.reloads();
     async move {
         while still_has_role(&app, &grant, role, &pipeline) {
-            // Wait for the next reload of the configuration, and then check again. An error would mean that
-            // the channel is closed, so that no reload can follow.
+            // An error means that the channel is closed, so that no reload can follow.
             if reloads.changed().await.is_err() {
                 break;
             }
@@ -289,13 +278,11 @@ fn loss_of_role(
 /// `grant` was looked up.
 fn still_has_role(app: &App, grant: &Token, role: Role, pipeline: &str) -> bool {
     let policy = app.settings();
-    // A server without tokens allows everything.
     if policy.tokens.is_empty() {
         return true;
     }
-    // Find the token by its hash in the current settings. For a ticket, this is the token that has issued it.
+    // For a ticket, this is the token that has issued it.
     let Some(token) = policy.grant(&grant.sha256) else { return false };
-    // A ticket that names a user is valid only while `token` is still allowed to issue tickets for users.
     if grant.user.is_some() && !token.is_issuer() {
         return false;
     }

@@ -96,8 +96,8 @@ pub(super) fn prefers_event_stream(headers: &HeaderMap, offers_json: bool) -> bo
     events_weight > 0.0 && events_weight >= ndjson_weight.max(json_weight)
 }
 
-/// Whether a request has CloudEvents in *structured mode*, where the body holds their attributes too. In
-/// binary mode, the attributes are headers.
+/// Whether a request has CloudEvents in structured mode, where the body holds their attributes too. In binary
+/// mode, the attributes are headers.
 pub(super) fn is_structured(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/cloudevents";
     let start = headers.get(CONTENT_TYPE).and_then(|media| media.as_bytes().get(..PREFIX.len()));

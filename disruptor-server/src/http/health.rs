@@ -1,8 +1,4 @@
 //! Health, metrics and version.
-//!
-//! An *outage* means that a pipeline takes no events. A *grant* is what a token may do, and a *scoped* token
-//! covers only some pipelines. An *embedded* pipeline is a declared pipeline or an engine of agents, which
-//! the program that embeds the server runs itself.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -141,10 +137,9 @@ pub(super) async fn pipeline_health(
     Ok(respond(problems, status))
 }
 
-/// Returns the state of a pipeline, and its problem if it has one. A pipeline is either served by this
-/// server, or run by the program that embeds the server. If one of each has this name, the served one counts.
+/// Returns the state of a pipeline, and its problem if it has one. If a served and an embedded pipeline have
+/// this name, the served one counts.
 fn state_and_problem(app: &Shared, name: &str) -> Result<(PipelineState, Option<String>)> {
-    // `outages` returns a new map, so `remove` changes no shared state.
     let outage = app.outages().0.remove(name);
     let embedded = app.observer.embedded_status(name);
     let served = find(app, name);
@@ -181,7 +176,6 @@ pub(super) async fn version() -> Response {
     responses((status = 200, description = "The metrics", body = String, content_type = "text/plain")),
 )]
 pub(super) async fn metrics(State(app): State<Shared>, access: Access) -> Response {
-    // A scoped token gets only the metrics of its pipelines, and none of the server itself.
     if access.is_scoped() {
         return text_response(app.observer.metrics_of(&|name| access.allows(&app, name)));
     }
@@ -211,7 +205,6 @@ pub(super) async fn pipeline_metrics(
 ) -> Result<Response> {
     let is_embedded = app.observer.embedded_status(&pipeline).is_some();
     if !is_embedded {
-        // Fail unless a served pipeline with this name is open.
         find(&app, &pipeline)?;
     }
     Ok(text_response(app.observer.metrics_of(&|name| name == pipeline)))

@@ -8,10 +8,6 @@
 //! A client may send requests without waiting for their responses. A request starts only once the one before
 //! it has its place in the log, so they are logged in order and still share a sync. Responses keep the same
 //! order.
-//!
-//! A request is *logged* once its events have their sequences in the stream, even if they aren't synced yet.
-//! `queue` has the requests *in flight*, which have started, and whose responses haven't moved to `output`
-//! yet. `gather` makes the connections of one thread share their syncs.
 
 #[cfg(any(test, feature = "_fuzzing"))]
 pub(crate) mod check;
@@ -65,8 +61,6 @@ pub(super) async fn serve<S>(stream: &mut S, app: &Shared, client: &Client) -> R
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    // A request's handler calls `on_logged` once the request's events have their sequences, even if they
-    // aren't on the disk yet. That lets the next request start.
     let is_newest_logged = Logged::default();
     let on_logged = || is_newest_logged.set(true);
     let max_pause = app.settings().limits.read_timeout.0;
@@ -87,8 +81,6 @@ where
     };
     let mut gather = Gather::default();
     let mut advance = |gather: &mut Gather, context: &mut Context<'_>| path.advance(gather, context);
-    // `gather` calls `advance`. It may first yield, so that the events of several connections share one sync
-    // to the disk.
     let ending = poll_fn(|context| gather.poll(context, &mut advance)).await;
     match ending {
         // Copy the bytes instead of passing on the buffer. Hyper's connection keeps what it is given, and the
@@ -96,7 +88,6 @@ where
         Ending::AllAnswered if !path.input.buffer.is_empty() => {
             return Rest::RequestForHyper(Bytes::copy_from_slice(&path.input.buffer));
         }
-        // There are no bytes for hyper: the client has closed or is idle, or the server stops.
         Ending::AllAnswered => {}
         // Ignore an error of `shutdown`, which means that the client has disconnected.
         Ending::Close => drop(path.stream.shutdown().await),
@@ -143,12 +134,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             }
             let was_full = !self.output.has_room();
             let is_output_empty = match self.output.poll_send(self.stream, context) {
-                // The client has disconnected.
                 Poll::Ready(Err(_)) => return Poll::Ready(Ending::Close),
-                // The last response before a shutdown is sent.
                 Poll::Ready(Ok(())) if is_closing => return Poll::Ready(Ending::Close),
                 Poll::Ready(Ok(())) => true,
-                // The socket is full.
                 Poll::Pending => false,
             };
             if is_output_empty {
@@ -168,12 +156,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
     #[inline]
     fn poll_ending(&mut self, is_output_empty: bool, context: &mut Context<'_>) -> Poll<Ending> {
         if is_output_empty {
-            // If requests are still in flight, the client is waiting for the server, so no deadline applies.
-            // This task is woken when the oldest request can continue.
+            // The client is waiting for the server, so no deadline applies. This task is woken when the
+            // oldest request can continue.
             if !self.queue.is_empty() {
                 return Poll::Pending;
             }
-            // `has_ended` means that the client has closed, or that its next request needs hyper.
             if self.input.has_ended || self.app.is_stopping() {
                 return Poll::Ready(Ending::AllAnswered);
             }
@@ -196,7 +183,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
                 }
                 self.input.parse();
             }
-            // If the parser has found no request, the next iteration reads more, or ends the loop.
             let Some(next) = &self.input.parsed else { continue };
             // A request may have to wait until the requests in flight have their responses.
             let account = || self.app.memory.client(self.client.address);
@@ -208,22 +194,19 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             let Some(next) = self.input.parsed.take() else { break };
             self.last_request = Instant::now();
             let starting = self.starting(next.request, self.last_request);
-            // `poll_may_start`, in the loop's condition, polls this future for the first time.
             self.queue.push(starting, next.bytes);
             gather.count_request();
         }
     }
 
-    /// Returns whether another request may start.
+    /// Returns whether another request may start. During a shutdown, that requires that no other is in
+    /// flight.
     #[inline]
     fn poll_may_start(&mut self, context: &mut Context<'_>) -> bool {
         if self.output.is_closing {
             return false;
         }
-        // Requests must reach the pipeline's log in order. So this drives the newest request, and returns
-        // true only once that request is in the log or has finished.
         let is_ready = self.queue.poll_ready_for_next(context);
-        // During a shutdown, a request starts only if no other is in flight.
         is_ready && (self.queue.is_empty() || !self.app.is_stopping())
     }
 
@@ -258,8 +241,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         while self.output.has_room()
             && let Some(response) = self.queue.poll_response(context)
         {
-            // During a shutdown, the last outstanding response says `connection: close`, and ends the
-            // connection.
             self.output.is_closing = self.queue.is_empty() && self.app.is_stopping();
             // `push` takes the current time, but only for renewing its cached `date` header. `last_request`
             // is close enough for that.

@@ -1,11 +1,12 @@
-//! Recognises the targets of publish requests, calls and queries without the router.
+//! Recognises the paths of publish requests, calls and queries without the router.
 //!
-//! A *target* is the path in an HTTP request line, with its query string. A name in it is *plain* if it has
-//! only ASCII letters, digits, `-` and `_`, and so needs no decoding. Other targets are left to the router.
+//! Only plain names need no decoding: those of ASCII letters, digits, `-` and `_`. Other paths are left to
+//! the router.
 
 use crate::services::is_plain_name;
 
-/// Returns `NAME` if the target is `/api/v1/disruptor/NAME/events`, with a plain name and no query string.
+/// Returns `NAME` if the target of a request line is `/api/v1/disruptor/NAME/events`, with a plain name and
+/// no query string.
 pub(super) fn parse_publish_target(target: &str) -> Option<&str> {
     let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');

@@ -1,7 +1,4 @@
 //! Issues tickets. The guard verifies them.
-//!
-//! A *ticket* is a signed text that stands in for a token, for a limited time and one purpose. A *user's
-//! ticket* also names an end user, its `subject`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -70,9 +67,7 @@ pub(super) async fn create_ticket(
         );
     }
     let ttl_seconds = checked_ttl_seconds(&query)?;
-    // The ticket stands in for the request's token, which `grant` describes.
     let grant = match &query.subject {
-        // A ticket for an end user needs a token that may issue such tickets.
         Some(subject) => Some(checked_issuer(access, subject)?),
         // This is `None` if the server has no tokens.
         None => access.grant,
@@ -137,8 +132,7 @@ async fn sign_ticket(
     query: TicketQuery,
     expiry: u64,
 ) -> Result<String> {
-    // With `query.connect`, the ticket can only open a connection to the service. That option is ignored if
-    // the ticket is for an end user (`query.subject`): such a ticket always covers the whole service.
+    // A ticket for an end user always covers the whole service.
     let only_connects = query.connect == Some(true) && query.subject.is_none();
     let purpose = ticket_purpose(pipeline, only_connects);
     let issue = move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);
@@ -150,7 +144,7 @@ async fn sign_ticket(
 /// Checks that the request's token may issue tickets for end users, and that `subject` is a valid user name.
 fn checked_issuer(access: Access, subject: &str) -> Result<Arc<Token>> {
     // Even a server without tokens issues these tickets, so that a service can tell its users apart during
-    // development. Such a server uses `Token::open`, which allows everything.
+    // development.
     let grant = access.grant.unwrap_or_else(|| Arc::new(Token::open()));
     if !grant.is_issuer() {
         let detail = format!("the token of `{}` may not create tickets for users", grant.name);

@@ -67,11 +67,10 @@ pub(super) fn find_group(stream: &Stream, name: &str) -> Result<Group> {
     })
 }
 
-/// Returns a pipeline whose groups this server may change. Fails on a standby.
+/// Returns a pipeline whose groups this server may change. Fails on a standby, and for a service's outputs on
+/// any server but the service's leader.
 pub(super) fn find_with_writable_groups(app: &App, name: &str) -> Result<Arc<Hosted>> {
     let hosted = find_as_leader(app, name)?;
-    // If the pipeline holds a service's outputs, its groups run only on the service's leader. On any other
-    // server, `runs_stages` is false.
     if hosted.pipeline.runs_stages() { Ok(hosted) } else { Err(PublishError::Standby.into()) }
 }
 
@@ -106,13 +105,12 @@ pub(super) async fn change_and_replicate<T: Send + 'static>(
 fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>> {
     let definition = hosted.pipeline.spec();
     let Some(service) = &definition.service else { return Ok(None) };
-    // A service has two pipelines. Its log has the service's own name, so the other one holds its outputs.
     let is_outputs = *service != definition.name;
     if is_outputs && app.cluster.is_some() { Ok(Some(find(app, service)?)) } else { Ok(None) }
 }
 
-/// Replicates the consumer groups of a service's `outputs`. Saves the groups' state in the service's `log` as
-/// a *note* (a small named value), and waits until that note is replicated.
+/// Saves the state of the consumer groups of a service's `outputs` in a note of its `log`, and waits until
+/// that note is replicated.
 fn replicate_groups(log: &Stream, outputs: &Hosted) -> Result {
     export_groups(log, &outputs.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
     if log.wait_for_notes(NOTES_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed.into()) }
@@ -124,7 +122,6 @@ fn start_in_stream(stream: &Stream, start: GroupStart) -> Result<Start> {
         GroupStart::New => Start::Live,
         GroupStart::At(sequence) => Start::At(sequence),
         GroupStart::Since(time) => Start::At(stream.sequence_at(time)?),
-        // This is `GroupStart::First`. The enum is non-exhaustive, so the match needs a wildcard.
         _ => Start::First,
     })
 }
@@ -182,8 +179,7 @@ pub(super) async fn put_group(
     // The admin role is needed only to change an existing group's settings. `create_or_update` finds out
     // whether the request does that, so don't fail here.
     let admin_check = access.require(crate::Role::Admin);
-    // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
-    // readable. Flush them, so that `start` takes them into account.
+    // A service's newest outputs may not be on disk yet, and `start` must take them into account.
     hosted.flush().await;
     let put = move |hosted: &Hosted| {
         create_or_update(hosted.pipeline.stream(), &names.group, &options, start, admin_check)
@@ -220,7 +216,6 @@ fn create_or_update(
     };
     match admin_check {
         Ok(()) => {
-            // For an existing group, `create_group` sets the options.
             let group = stream.create_group(name, options, start)?;
             Ok(json_with_status(status_code, &status(group.info())))
         }
@@ -295,8 +290,7 @@ pub(super) async fn rewind_group(
 ) -> Result<Response> {
     let hosted = find_with_writable_groups(&app, &names.pipeline)?;
     let Rewind { start, .. } = parse(&body, r#"JSON such as {"start": "first"}"#)?;
-    // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
-    // readable. Flush them, so that `start` takes them into account.
+    // A service's newest outputs may not be on disk yet, and `start` must take them into account.
     hosted.flush().await;
     let rewind = move |hosted: &Hosted| {
         let stream = hosted.pipeline.stream();

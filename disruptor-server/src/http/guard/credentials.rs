@@ -1,8 +1,4 @@
 //! Finds out whose token or ticket a request has.
-//!
-//! A *ticket* is a short-lived, signed credential, with which a browser reads one pipeline or uses one
-//! service. The holder of a token creates it, and that token is its *issuer*. A *user's ticket* also names an
-//! end user.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -35,7 +31,6 @@ pub(in crate::http) fn ticket_purpose(pipeline: &str, connects: bool) -> String 
 /// leader, the ticket travels like a token.
 pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     let Some(query) = request.uri().query() else { return };
-    // If there are several tickets, the last one counts.
     let Some(ticket) = query.rsplit('&').find_map(|pair| pair.strip_prefix("ticket=")) else { return };
     let others: Vec<_> = query.split('&').filter(|pair| !pair.starts_with("ticket=")).collect();
     let header = HeaderValue::try_from(format!("{TICKET_SCHEME} {ticket}"));
@@ -55,7 +50,7 @@ fn has_token(headers: &HeaderMap) -> bool {
     scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(bearer))
 }
 
-/// Returns the value of the first `Authorization` header, or an empty string.
+/// Returns the request's token or ticket: the value of the first `Authorization` header, or an empty string.
 pub(super) fn credential(headers: &HeaderMap) -> &str {
     headers.get(AUTHORIZATION).and_then(|sent| sent.to_str().ok()).unwrap_or_default()
 }
@@ -80,8 +75,7 @@ pub(super) struct Tickets<'a> {
     pub(super) user_service: Option<&'a str>,
 }
 
-/// Returns what the holder of a credential may do. `credential` is the value of the `Authorization` header,
-/// with a token or a ticket, and `tickets` says which tickets the route accepts. Every failure is a 401.
+/// Returns what the holder of a credential may do. Every failure is a 401.
 pub(super) fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) -> Result<Arc<Token>> {
     let (scheme, secret) = credential.split_once(' ').unwrap_or_default();
     let secret = secret.trim();
@@ -100,7 +94,6 @@ pub(super) fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) 
     Err(unauthorized("the request has no token", help))
 }
 
-/// Returns what the holder of a bearer token may do.
 fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result<Arc<Token>> {
     if let Some(grant) = policy.grant(&digest(token.as_bytes())) {
         return Ok(Arc::clone(grant));
@@ -113,19 +106,16 @@ fn identify_bearer(policy: &Policy, token: &str, tickets: Tickets<'_>) -> Result
     Err(unauthorized("the server doesn't know this token", help))
 }
 
-/// Returns what the holder of `ticket` may do. `tickets` says which tickets this route accepts.
 fn identify_ticket(policy: &Policy, ticket: &str, tickets: Tickets<'_>) -> Result<Arc<Token>> {
     if names_user(ticket) {
         return identify_user(policy, ticket, tickets.user_service);
     }
     let Some(purpose) = tickets.plain_purpose else {
-        // The ticket names no user, and the route accepts no ticket of that kind.
         let detail = "a ticket allows only reading events, or connecting to a service";
         return Err(unauthorized(detail, SEND_TOKEN));
     };
     let help = "create a new ticket. A reader then resumes with `last_event_id`";
-    // One of the server's tokens, `policy.tokens`, must have issued the ticket. A server without tokens never
-    // gets here, because `needs_check` lets such a ticket through unchecked.
+    // A server without tokens never gets here, because `needs_check` lets such a ticket through unchecked.
     verify(policy, ticket, &policy.tokens, purpose, help)
 }
 

@@ -1,8 +1,8 @@
 //! Decides which web pages may call the server, and under which host names.
 //!
-//! *DNS rebinding* is an attack in which a foreign page points its own DNS name at this server, so that the
-//! browser treats the page's requests as same-origin. The page has no token, so only a server without tokens
-//! needs a defence. That server checks the name in `Host`.
+//! A foreign page can point its own DNS name at this server, so that the browser treats the page's requests
+//! as same-origin (DNS rebinding). The page has no token, so only a server without tokens needs a defence.
+//! That server checks the name in `Host`.
 
 use std::borrow::Cow;
 
@@ -63,8 +63,6 @@ pub(super) fn check_origin(settings: &Settings, headers: &HeaderMap) -> Result {
         let help = "add the origin to `server.origins` in the configuration";
         return Err(ApiError::new(StatusCode::FORBIDDEN, detail).help(help));
     }
-    // Without tokens, a page could reach the server by pointing its own DNS name at this machine (DNS
-    // rebinding).
     if settings.tokens.is_empty() {
         check_host(settings, headers)?;
         check_not_proxied(settings, headers)?;

@@ -1,7 +1,7 @@
 //! The condition of a conditional append: the parameter `expect`, or the header `If-Match`.
 //!
 //! `expect` names the last event of one key, and `If-Match` that of the whole pipeline. Both name an event by
-//! an *id*: its sequence, or `SEQUENCE@TIME`. In `If-Match`, each id is an HTTP entity tag, or *tag*.
+//! its sequence, or as `SEQUENCE@TIME`.
 
 use axum::http::header::IF_MATCH;
 use axum::http::{HeaderMap, StatusCode};
@@ -12,7 +12,7 @@ use crate::http::last_event::LastEvent;
 use crate::http::problem::{ApiError, Result};
 use crate::pipelines::Hosted;
 
-/// What a request expects the last event to be.
+/// A request's condition: which event must be the last one for the request to be published.
 #[derive(Clone, Debug)]
 pub(super) enum Expectation {
     /// The key's last event, whose sequence is -1 if the key has no event.
@@ -106,7 +106,6 @@ impl Expectation {
                         pipeline again, run `disruptor pipeline start`";
             return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help(help));
         }
-        // For example, `SEQUENCE@TIME` is foreign if this pipeline's event at `SEQUENCE` has another time.
         let own_events = self.events().iter().filter(|event| !event.is_foreign_to(hosted, key));
         // If retention has removed the last event, nothing shows that it was the named one. The stream
         // refuses that case for a key by itself.

@@ -1,11 +1,4 @@
-//! Sets the envelope fields from a request on its events, and publishes the events to the queue.
-//!
-//! The *envelope fields* are what an event has besides its data, such as its key, kind and attributes. The
-//! events' key, `query.key`, is unrelated to the request's idempotency key, `Envelope::request_key`.
-//!
-//! A *condition*, or `Expectation`, says which event must be the last one, of a key or of the pipeline, for
-//! the request to be published. A *binary* CloudEvent has its attributes in the headers, and a *structured*
-//! one has them in its JSON body.
+//! Sets a request's fields on its events, and publishes the events to the queue.
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, StatusCode};
@@ -32,7 +25,8 @@ const MAX_EVENTS_WITH_KEY: u64 = 10_000;
 /// publishers, and the thread that replicates all pipelines, may have to wait while a chunk is queued.
 const MAX_CHUNK_EVENTS: usize = 1 << 16;
 
-/// The fields that a request sets on all its events.
+/// What a request says besides its events: the fields that it sets on all of them, its idempotency key and
+/// its condition. The events' key, `query.key`, is unrelated to the idempotency key, `request_key`.
 #[derive(Clone, Debug)]
 pub(super) struct Envelope {
     pub(super) query: PublishQuery,
@@ -202,7 +196,6 @@ impl Envelope {
             Media::Lines | Media::Unknown => None,
             Media::Bytes => Some(declared),
             Media::Json if is_structured_cloud_event => Some(content::CLOUD_EVENT),
-            // Plain JSON is stored without a type.
             Media::Json if content::essence(declared).eq_ignore_ascii_case(content::JSON) => None,
             // An array is split, and its type doesn't describe its elements.
             Media::Json if body.trim_ascii_start().starts_with(b"[") => None,
@@ -250,7 +243,6 @@ impl Envelope {
     /// Returns the number of bytes that the request's fields add to this many stored events.
     pub(super) fn field_bytes(&self, events: usize) -> usize {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        // The idempotency key is stored as each event's id.
         let id_bytes = self.request_key.as_ref().map_or(0, |it| it.key.len());
         let attribute_bytes = self.attributes().map_or(0, Attributes::stored_bytes);
         let text_bytes: usize =
@@ -349,8 +341,7 @@ impl Envelope {
         let Some(expectation) = &self.expectation else {
             return self.publish_chunks(hosted, key, events, max_events, place, sent).await;
         };
-        // A request with an `expectation` is queued as one chunk. Box that future, so that the futures of all
-        // other requests stay small.
+        // Box this future, so that the futures of all other requests stay small.
         let receipt = Box::pin(self.publish_if(hosted, expectation, key, events)).await?;
         // The caller `store` recognises a request without events by an empty `sent`.
         if !events.is_empty() {
@@ -371,7 +362,6 @@ impl Envelope {
         sent: &mut Vec<Sent>,
     ) -> Result {
         let has_fields = self.has_fields();
-        // `start` and `end` are positions among all events of the request.
         let mut start = place.earlier_events;
         let end = start + events.len() as u64;
         for chunk in events.parts(max_events.min(MAX_CHUNK_EVENTS)) {
@@ -385,7 +375,6 @@ impl Envelope {
             let receipt = if has_fields {
                 hosted.publish(previous_receipt, chunk_key, self.messages_with_fields(chunk, start)).await?
             } else {
-                // A fast path for a request that sets no fields, such as `kind`, on its events.
                 hosted.publish(previous_receipt, chunk_key, messages(chunk)).await?
             };
             sent.push(Sent { receipt, events: length });

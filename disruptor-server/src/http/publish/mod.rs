@@ -3,9 +3,6 @@
 //! NDJSON is published while it arrives, by `stream`, unless the request has a condition or another need for
 //! the whole body. Otherwise the body is read whole, split into events by `decode`, and published by `store`.
 //! Both ways set the request's fields on the events with `envelope`, and acknowledge only committed events.
-//!
-//! An `Envelope` has what a request says besides its events: the fields to set on them, its idempotency key,
-//! and its *condition*, which names the last event that the client expects the pipeline or a key to have.
 
 mod batch;
 mod cloud_events;
@@ -102,7 +99,6 @@ pub(super) async fn publish_to(
     if csv.is_some() && envelope.is_binary_cloud_event() {
         return Err(cloud_event_as_csv());
     }
-    // A dry run only asks whether the idempotency key would be accepted.
     let is_dry_run = envelope.has_idempotency_key() && headers.contains_key(DRY_RUN);
     let needs_whole_body = csv.is_some() || envelope.needs_whole_body() || is_dry_run;
     if media == Media::Lines && !needs_whole_body {
@@ -113,7 +109,6 @@ pub(super) async fn publish_to(
     let (body, mut memory) = read_all(app, pipeline, caller, headers, body).await?;
     let events = split_body(body, headers, media, csv, &mut envelope, &mut memory).await?;
     let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
-    // Each queued event gets a copy of the request's fields, such as `key`. Reserve memory for those too.
     memory.reserve_total(memory.bytes() + field_bytes).await?;
     if is_dry_run {
         envelope.check_key_reuse(&hosted, &events)?;
@@ -152,7 +147,7 @@ async fn publish_while_reading(
     body: Body,
 ) -> Result<Response> {
     // A compressed body has its checksum at the end, so damaged lines could be published before the checksum
-    // arrives. `verify_compression` checks it in advance, but only for a body that is known to be small.
+    // arrives.
     let body = verify_compression(app, pipeline, caller, headers, body).await?;
     let decompressor = BodyDecompressor::of(headers)?;
     let streams_acks = prefers_ndjson(headers);
@@ -170,7 +165,7 @@ async fn split_body(
     memory: &mut BodyMemory<'_>,
 ) -> Result<Events> {
     let layout = match csv {
-        // Each row becomes an event. The events get no content type, because it describes the whole table.
+        // The events get no content type, because it describes the whole table.
         Some(options) => Layout::Csv(options),
         None => {
             envelope.keep_content_type(headers, media, &body)?;

@@ -1,7 +1,4 @@
 //! One request that publishes to several pipelines.
-//!
-//! The *envelope* has what the request sets on all its events, such as its idempotency key. A *claim* is a
-//! lock on an idempotency key in one pipeline, and is unrelated to the ring's claims.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -124,8 +121,8 @@ async fn decode_all(
 
 /// Publishes to the pipelines of this server, one after another, if all of them accept the idempotency key.
 async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored> {
-    // A claim locks the idempotency key in one pipeline. All claims end within this function, because holding
-    // one while the request waits for another server could cause a deadlock.
+    // All claims end within this function, because holding one while the request waits for another server
+    // could cause a deadlock.
     let claims = claim_and_check_key(envelope, here).await?;
     let mut stored = Stored::default();
     for (Local { pipeline, hosted, events }, claim) in here.iter().zip(claims) {
@@ -219,7 +216,6 @@ fn array_text(body: &Bytes, pipeline: &str, events: &RawValue) -> Result<Bytes> 
         let detail = format!("the events of `{pipeline}` aren't an array");
         return Err(ApiError::bad_request(detail).help("put them in brackets"));
     }
-    // `events` borrows from `body`, so this makes no copy.
     Ok(body.slice_ref(events.get().as_bytes()))
 }
 

@@ -1,7 +1,4 @@
 //! Publishes the events of a complete body, and waits for their commit and for a stage's outcome.
-//!
-//! An `Envelope` here has what a request says besides its events, such as its query and its idempotency key.
-//! The query's parameter `until` names a stage whose outcome the request waits for.
 
 use std::time::Duration;
 
@@ -22,9 +19,6 @@ const DEFAULT_WAIT_SECONDS: f64 = 30.0;
 const MAX_WAIT_SECONDS: f64 = 300.0;
 
 /// Publishes events, and waits until they are committed.
-///
-/// - `claim` is a lock on the request's idempotency key.
-/// - `on_logged` lets the connection's next request start. `publish_and_commit` decides when to call it.
 pub(super) async fn store(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -41,8 +35,7 @@ pub(super) async fn store(
         return Ok(build!(Published { sequence: last_committed }));
     };
     let mut published = build!(Published { hint: events.hint.map(str::to_owned), ..progress.to_published() });
-    // `until` names a stage whose outcome the request waits for. `check_wait` has ensured that such a request
-    // has only one event, so `receipt` is that event's.
+    // `check_wait` has ensured that a request with `until` has only one event, so `receipt` is that event's.
     if let Some(stage) = envelope.query.until.as_deref() {
         let timeout = Duration::from_secs_f64(timeout_seconds);
         match wait_for_outcome(hosted, receipt, stage, timeout, envelope.is_idempotent()).await? {
@@ -54,7 +47,6 @@ pub(super) async fn store(
 }
 
 /// Publishes events in chunks, and waits until they are committed. Returns the chunks and their totals.
-/// `claim` is a lock on the request's idempotency key.
 async fn publish_and_commit(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -62,10 +54,8 @@ async fn publish_and_commit(
     claim: Option<Claim<'_>>,
     on_logged: OnLogged<'_>,
 ) -> Result<(Vec<Sent>, Progress)> {
-    // `turn` is the right to publish. It is exclusive if the pipeline has a single producer.
     let turn = take_turn(hosted)?;
     let mut sent = Vec::new();
-    // A chunk fills at most half of the stream's queue.
     let max_events = hosted.pipeline.stream().ring_size() / 2;
     let publish_result = envelope.publish(hosted, events, max_events, Place::WHOLE_REQUEST, &mut sent).await;
     // The idempotency key needs its lock only while the events are being queued.
@@ -134,7 +124,6 @@ async fn wait_for_commits(hosted: &Hosted, chunks: &[Sent], is_idempotent: bool)
 
 /// Adds to a response what the stage in `until` has done with the event.
 fn add_outcome(published: &mut Published, outcome: Outcome) {
-    // The last arm exists only because `Outcome` is `non_exhaustive`.
     let (outcome, reason) = match outcome {
         Outcome::Handled => (StageOutcome::Handled, None),
         Outcome::Rejected(reason) => (StageOutcome::Rejected, Some(reason)),

@@ -1,11 +1,8 @@
 //! Publishes NDJSON lines as they arrive, and acknowledges them as they become durable.
 //!
-//! A *part* is a piece of the body as it arrives, and a *chunk* is the events that are queued together. The
-//! *envelope* has what the request sets on all its events, such as its idempotency key.
-//!
-//! With an idempotency key, each event is stored with whether more events follow. The stream can then
-//! tell the retry of a partly stored request from a longer request. So the latest events are *held back*
-//! until more lines arrive, the body ends, or the client is silent for a while.
+//! With an idempotency key, each event is stored with whether more events follow. The stream can then tell
+//! the retry of a partly stored request from a longer request. So the latest events are held back until more
+//! lines arrive, the body ends, or the client is silent for a while.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -30,16 +27,15 @@ use crate::http::headers::UNBUFFERED;
 use crate::http::problem::{ApiError, Result};
 use crate::pipelines::Hosted;
 
-/// The maximum number of chunks that may be waiting to become durable. The queue's capacity limits the number
-/// of events in them.
+/// The maximum number of chunks that may be waiting to become durable. A chunk is the events that are queued
+/// together, and the capacity of the queue limits their number.
 const MAX_WAITING_CHUNKS: usize = 256;
 
 /// The read timeout of an NDJSON stream: a year, so effectively none.
 const STREAM_READ_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// How long lines with an idempotency key are held back to see whether more lines follow. The delay is needed
-/// because a request's last event is stored with an end marker. Lines aren't held back if the client is
-/// waiting for their ack.
+/// How long lines with an idempotency key are held back to see whether more lines follow. They aren't held
+/// back if the client is waiting for their ack.
 const LINGER: Duration = Duration::from_millis(250);
 
 /// A request's progress, and its result once it has ended.
@@ -63,12 +59,9 @@ pub(super) async fn publish_lines(
     decompressor: Option<Box<BodyDecompressor>>,
     streams_acks: bool,
 ) -> Result<Response> {
-    // A pipeline with a single producer lets one request publish at a time. `turn` is that right, and is kept
-    // until the events are committed.
+    // The turn is kept until the events are committed.
     let turn = take_turn(&hosted)?;
     let (state_sender, state) = watch::channel(State::default());
-    // Lines with an idempotency key are held back for `linger`, to see whether more follow. Don't delay them
-    // if the client is waiting for their acks.
     let linger = if streams_acks { Duration::ZERO } else { LINGER };
     let (app, target) = (Arc::clone(app), Arc::clone(&hosted));
     let work = async move {
@@ -109,7 +102,6 @@ fn ack_lines(mut changes: watch::Receiver<State>) -> Body {
     // Treat the current state as a change, so that it gets the first line.
     changes.mark_changed();
     let lines = futures_util::stream::unfold(Some(changes), async |changes| {
-        // This is `None` after the last line.
         let mut changes = changes?;
         changes.changed().await.ok()?;
         let state = changes.borrow_and_update().clone();
@@ -141,8 +133,7 @@ fn progress_or_failure(State { progress, result }: &State) -> Result<Progress> {
 }
 
 /// Publishes the lines of a body as they arrive. Concurrently, it waits for their commits, and counts the
-/// committed events in `state`. `linger` is how long lines with an idempotency key are held back to see
-/// whether more follow.
+/// committed events in `state`.
 async fn publish_and_commit(
     hosted: &Hosted,
     envelope: &Envelope,
@@ -236,7 +227,6 @@ impl Intake<'_> {
     /// Fails if an earlier request with the same idempotency key had more events than this request. Call this
     /// once the body has ended. Nothing is published.
     fn recheck_last_events(&mut self) -> Result {
-        // The check is needed only if the last events were published before the body's end was known.
         let Some(events) = self.possibly_last_events.take() else { return Ok(()) };
         let earlier_events = self.published_events - events.len() as u64;
         self.envelope.check_key_reuse_after(self.hosted, earlier_events, &events)
@@ -251,8 +241,8 @@ impl Intake<'_> {
             match arrival {
                 Arrival::Part(part) => {
                     self.decode(&mut decoder, Some(part)).await?;
-                    // Shrink the request's reserved memory to what it keeps during the next wait: the
-                    // decoder's unfinished line, and the events in `held` and `possibly_last_events`.
+                    // During the next wait, the request keeps only the decoder's unfinished line and its kept
+                    // events.
                     self.memory.charge_total(COPIES * decoder.buffered_bytes() + self.kept_bytes());
                 }
                 Arrival::End => return self.decode(&mut decoder, None).await,
@@ -261,8 +251,8 @@ impl Intake<'_> {
         }
     }
 
-    /// Waits for the next part of the body. If unpublished events are waiting in `held`, this gives up after
-    /// `linger`, and returns `Silence`. Fails once the server stops.
+    /// Waits for more of the body. If unpublished events are waiting in `held`, this gives up after `linger`,
+    /// and returns `Silence`. Fails once the server stops.
     async fn wait_for_body(
         &mut self,
         body: &mut Body,
@@ -289,7 +279,8 @@ impl Intake<'_> {
         }
     }
 
-    /// Decodes a part of the body, and publishes or holds its complete events. `None` is the end of the body.
+    /// Decodes the bytes that have arrived, and publishes or holds their complete events. `None` is the end
+    /// of the body.
     async fn decode(&mut self, decoder: &mut Decoder, part: Option<Bytes>) -> Result {
         // A body is in memory `COPIES` times: as received, and as encoded events. Reserve one copy more,
         // because the decoder's buffer has spare capacity after it grows to hold a long line.
@@ -353,7 +344,6 @@ impl Intake<'_> {
         let Some(events) = self.held.take() else { return Ok(()) };
         let max_events = self.max_chunk_events();
         let mut queued = Vec::new();
-        // Until these events are in the queue, keep other requests from publishing with this idempotency key.
         let key_claim = self.envelope.claim_idempotency_key(self.hosted).await;
         let previous_receipt = self.last_receipt.as_ref();
         let place = Place { earlier_events: self.published_events, previous_receipt, followed_by };
@@ -361,7 +351,6 @@ impl Intake<'_> {
         drop(key_claim);
         // Even after a failure, some chunks may have been queued.
         self.pass_on_receipts(queued).await;
-        // Keep the events for `recheck_last_events`, in case they turn out to be the request's last.
         self.possibly_last_events = if followed_by == FollowedBy::Unknown { Some(events) } else { None };
         result
     }

@@ -1,7 +1,5 @@
 //! Makes the connections of a thread take each step together: all their requests enter the log before its sync
 //! starts, and all responses are built before the first is sent. A connection that is alone never waits.
-//!
-//! A *turn* is one chance for the thread's other ready tasks to run, while this connection's task yields.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -25,7 +23,8 @@ pub(super) struct Gather {
     are_others_active: bool,
     /// Holds the sync back. Dropping it lets the sync start.
     delayed_sync: Option<Cork>,
-    /// The number of turns for which that sync has been delayed.
+    /// The number of turns for which that sync has been delayed. In a turn, this task yields once to the
+    /// thread's other ready tasks.
     turns: u32,
 }
 
@@ -39,13 +38,12 @@ impl Gather {
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         let may_delay_longer = self.delayed_sync.is_some() && self.turns < MAX_TURNS;
-        // Each yield gives the other connections one turn. That pays only while they keep starting requests.
+        // Yielding pays only while the other connections keep starting requests.
         if may_delay_longer && self.have_others_started() {
             self.turns += 1;
             wake_after_others(context);
             return Poll::Pending;
         }
-        // Dropping `delayed_sync` lets the sync start.
         self.delayed_sync = None;
         self.advance_and_delay_sync(context, advance)
     }
@@ -57,7 +55,6 @@ impl Gather {
         context: &mut Context<'_>,
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        // `delayed_sync` is a guard that holds back the sync until it is dropped.
         let (polled, delayed_sync) = corked(|| advance(self, context));
         let waits_for_sync = delayed_sync.is_some() && polled.is_pending();
         if waits_for_sync && self.are_others_active {
@@ -71,7 +68,6 @@ impl Gather {
 
     /// Counts a request that this connection has started, and notes whether other connections are active.
     pub(super) fn count_request(&mut self) {
-        // If the count has changed since this connection last saw it, another one has started a request.
         let thread_requests = THREAD_REQUESTS.get();
         self.are_others_active = thread_requests != self.last_seen_count;
         // Add this request to both counts, so that it isn't later mistaken for another connection's.

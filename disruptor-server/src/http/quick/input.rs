@@ -1,7 +1,4 @@
 //! Reads the requests of the fast path into one buffer, within the memory budget.
-//!
-//! The fast path serves small requests without hyper. Once its input has *ended*, it sends the outstanding
-//! responses. If unparsed bytes remain, it then hands them and the connection to hyper.
 
 use std::pin::pin;
 use std::task::{Context, Poll};
@@ -32,7 +29,8 @@ pub(super) struct Input {
     /// A request that waits for the requests before it.
     pub(super) parsed: Option<Parsed>,
     large_buffer_memory: Option<Reservation>,
-    /// Whether no more requests for the fast path will arrive.
+    /// Whether no more requests for the fast path will arrive. The outstanding responses are then sent, and
+    /// hyper gets any unparsed bytes, with the connection.
     pub(super) has_ended: bool,
 }
 
@@ -61,8 +59,6 @@ impl Input {
         if self.has_ended {
             return false;
         }
-        // `buffer` holds the start of an incomplete request. If that start already has `READ_BYTES`, reading
-        // more needs memory from the budget.
         let needs_large_buffer = self.buffer.len() >= READ_BYTES;
         if needs_large_buffer && !self.reserve_for_large_buffer(account) {
             // The budget has no room. Stop reading, so that hyper takes over and can wait for the memory.
@@ -85,7 +81,6 @@ impl Input {
         // ends, so that hyper takes over.
         self.has_ended = taken.is_err();
         let Ok(Some(request)) = taken else {
-            // The request is incomplete, or doesn't suit the fast path.
             self.parsed = None;
             self.needs_more_bytes = true;
             return;

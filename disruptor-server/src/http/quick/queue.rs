@@ -1,8 +1,5 @@
 //! The requests in flight on one connection. They enter the log in order, share its syncs, and are answered in
 //! order.
-//!
-//! A request is *in the log*, or *logged*, once its events have their sequences in the pipeline's stream.
-//! They needn't be synced yet.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -24,8 +21,8 @@ const MAX_BYTES: usize = 64 << 10;
 /// The memory of a request without its bytes: its future, its headers, and its response.
 const OVERHEAD_PER_REQUEST: usize = 8 << 10;
 
-/// Whether the newest request has its place in the log. That request's future sets the flag through a
-/// callback, while it is polled.
+/// Whether the newest request has its place in the log: its events have their sequences, but needn't be
+/// synced yet. That request's future sets the flag through a callback, while it is polled.
 #[derive(Default)]
 pub(super) struct Logged {
     flag: AtomicBool,
@@ -43,6 +40,7 @@ impl Logged {
     }
 }
 
+/// The requests in flight: those that have started, and whose responses haven't moved to the output yet.
 pub(super) struct Queue<'a> {
     requests: VecDeque<Entry<'a>>,
     /// The end of the oldest request, once that has started.

@@ -1,7 +1,7 @@
 //! Limits a reader to sending what its socket can accept, and to buffering what the memory budget allows.
 //!
-//! A *reader* sends a pipeline's events to one client, in *chunks*. Between two chunks it may keep its
-//! buffers, if it has reserved memory for them.
+//! A reader sends events in chunks. It may keep its buffers between two chunks only if it has reserved memory
+//! for them.
 
 use std::future::poll_fn;
 use std::time::{Duration, Instant};
@@ -101,7 +101,6 @@ impl Outlet {
         let must_yield = self.reserved_at.elapsed() >= KEEP_TIMEOUT && self.is_contended();
         let is_reserved = !must_yield && self.reservation.try_resize(bytes);
         if !is_reserved {
-            // `wait_for_memory` will ask for this much.
             self.awaited_bytes = bytes;
         }
         is_reserved

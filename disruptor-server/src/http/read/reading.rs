@@ -2,10 +2,6 @@
 //!
 //! A waiting reader holds no events in memory. If its client stalls in the middle of a large event, the
 //! reader keeps only the number of bytes that were sent, and serializes the event again later.
-//!
-//! The `Outlet` tracks how many bytes the client's socket accepts, and reserves memory for the buffers that
-//! the reader keeps between two chunks. A reader that *follows* waits for new events, and any other reader
-//! ends at a fixed sequence.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,7 +118,7 @@ pub(super) struct Reading {
     filter_permits: Arc<Semaphore>,
     /// Where reading begins, if the client wants whatever is retained instead of a certain event.
     skippable_start: Option<Sequence>,
-    /// Where reading ends, unless it follows new events.
+    /// Where reading ends. Without an end, the reader follows the pipeline, and waits for new events.
     until: Option<Sequence>,
     /// The number of events that may still be sent.
     events_left: u64,
@@ -148,7 +144,6 @@ impl Reading {
         limit: u64,
         outlet: Outlet,
     ) -> Self {
-        // A heartbeat is sent only after a whole tick without data, so tick twice in each `HEARTBEAT`.
         let tick_period = HEARTBEAT / 2;
         let mut ticks = interval_at(Instant::now() + tick_period, tick_period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -214,7 +209,6 @@ impl Reading {
             if self.outlet.is_full() {
                 self.wait_for_socket().await;
             }
-            // This waits only if the last step couldn't reserve memory for its buffers.
             self.outlet.wait_for_memory().await;
             let permit = if self.next_step_may_block() { self.wait_for_permit().await } else { None };
             if let Some(step) = self.ready_step(max_bytes, permit) {
@@ -240,8 +234,7 @@ impl Reading {
         self.ready_step(max_bytes, Some(permit))
     }
 
-    /// Whether the next step may block its thread, by running filters or by waiting for the key index. Such a
-    /// step needs a permit from `filter_permits`.
+    /// Whether the next step may block its thread, by running filters or by waiting for the key index.
     fn next_step_may_block(&self) -> bool {
         // If the unsent rest of an event is in memory, the step only sends that, and doesn't use `consumer`.
         self.consumer.may_block() && !self.has_buffered_rest()
@@ -286,7 +279,6 @@ impl Reading {
     async fn wait_for_events(&mut self) -> Option<Step> {
         match self.wait_for_wake_up().await {
             WakeUp::Consumer(Ok(true)) => None,
-            // No more events will arrive.
             WakeUp::Consumer(Ok(false)) => Some(Step::End(self.deleted_or_closed())),
             WakeUp::Consumer(Err(error)) => Some(Step::End(self.end_for_error(error))),
             WakeUp::Stopping => Some(Step::End(End::Stopping)),
@@ -305,7 +297,6 @@ impl Reading {
         if keep_time.is_none() {
             self.free_buffers();
         }
-        // Without a `keep_time`, the last branch below is disabled, so the default duration is never used.
         let expired = async { tokio::time::sleep(keep_time.unwrap_or_default()).await };
         tokio::select! {
             ready = self.consumer.wait_async() => WakeUp::Consumer(ready),
@@ -347,7 +338,6 @@ impl Reading {
     fn ready_step(&mut self, max_bytes: usize, permit: Option<OwnedSemaphorePermit>) -> Option<Step> {
         let max_bytes = max_bytes.min(self.outlet.room());
         let bytes = match permit {
-            // This may block, so let tokio move this thread's other tasks to another thread.
             // `_permit` is held until the chunk is ready.
             Some(_permit) => tokio::task::block_in_place(|| self.take_chunk(max_bytes)),
             None => self.take_chunk(max_bytes),
@@ -387,7 +377,6 @@ impl Reading {
         let is_websocket = self.writer.frame() == Frame::Nothing;
         let wanted_bytes = if is_websocket { ENOUGH_FOR_ONE_EVENT } else { max_bytes };
         let last = self.fill(&mut buffer, wanted_bytes);
-        // Expect the next chunk to be about as large as this one.
         let expected_bytes = buffer.len().min(max_bytes);
         self.next_chunk_capacity = if buffer.is_empty() { 0 } else { expected_bytes + CAPACITY_MARGIN_BYTES };
         let is_too_large = buffer.len() > max_bytes + SLACK_BYTES;
@@ -465,7 +454,6 @@ impl Reading {
                 }
             }
         }
-        // With server-sent events, end with the id that lets a browser reconnect after the last event.
         if let Some(Written { id: Some(id), .. }) = last {
             buffer.extend_from_slice(id_block(id).as_bytes());
         }

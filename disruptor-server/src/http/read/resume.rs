@@ -1,7 +1,4 @@
 //! Checks that a reader resumes in the pipeline that it has read before, and not in a replacement.
-//!
-//! The reader names its last event by sequence, and optionally by time and *instance id*. The instance id is
-//! a random number that a pipeline gets when it is created.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
@@ -32,8 +29,8 @@ impl LastEvent {
         headers: &HeaderMap,
     ) -> Result {
         let source_service = replicated_service_of(app, name, hosted);
-        // A different instance id reveals a recreated pipeline. Skip that check for the outputs of a
-        // replicated service, because each replica has the same outputs under a different id.
+        // Each replica of a service has the same outputs under a different instance id, so the id proves
+        // nothing there.
         if source_service.is_none() {
             self.check_instance(name, hosted)?;
         }
@@ -45,8 +42,7 @@ impl LastEvent {
         if let Some(leader) = Leader::find(app, source_service.unwrap_or(name), headers).await? {
             return self.check_with_leader(leader, app, name, caller, headers).await;
         }
-        // This server is the leader, or the pipeline isn't replicated. `confirm_absent` fails if the event
-        // may still arrive here. Otherwise the pipeline was replaced.
+        // This server is the leader, or the pipeline isn't replicated.
         self.confirm_absent(app, name, hosted, source_service).await?;
         Err(replaced(name, self))
     }
@@ -76,8 +72,7 @@ impl LastEvent {
         source_service: Option<&str>,
     ) -> Result {
         self.check_absent_here(app, hosted, source_service)?;
-        // A new leader that this server doesn't know of yet may have the event. This call rules that out,
-        // waits for that leader's events, or fails.
+        // A new leader that this server doesn't know of yet may have the event.
         catch_up_with_leader(app, source_service.unwrap_or(name)).await?;
         // The event may have arrived meanwhile, so check again.
         let current = find(app, name)?;
@@ -86,8 +81,6 @@ impl LastEvent {
 
     /// Tells the reader to retry if this server has an event at `self.sequence`, even an uncommitted one, or
     /// may still produce one.
-    ///
-    /// `source_service` is the replicated service whose outputs `hosted` holds, if any.
     fn check_absent_here(self, app: &Shared, hosted: &Hosted, source_service: Option<&str>) -> Result {
         // A service that is behind may still produce the event. Check that first, and the stream second. In
         // the other order, the service could write the event and catch up in between, and neither check would
@@ -125,7 +118,6 @@ impl LastEvent {
 /// Returns the replicated service whose outputs the pipeline `name` holds, if any.
 fn replicated_service_of<'a>(app: &Shared, name: &str, hosted: &'a Hosted) -> Option<&'a str> {
     let service = hosted.pipeline.spec().service.as_deref()?;
-    // `service` is set on two pipelines: the service's outputs, and its log, which has the service's name.
     let is_log = service == name;
     if is_log {
         return None;

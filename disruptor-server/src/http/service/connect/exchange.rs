@@ -1,9 +1,7 @@
 //! Passes a connection's calls and queries to the service, and their outcomes to the socket.
 //!
-//! A call is first *staged*: checked, and kept in a buffer. The staged calls are then *admitted*: appended to
-//! the service's log together. A request's *outcome* is its reply or its error. Each request and each outcome
-//! is a *frame*, and a WebSocket *message* holds one or more frames. A *silence* is the longest time for
-//! which the client or the server may send nothing. Timeouts are checked at each *tick* of a timer.
+//! A call is first checked and staged in a buffer. The staged calls are then admitted to the service's log
+//! together.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -65,7 +63,7 @@ pub(super) struct Exchange {
     pending_end: Option<End>,
     /// Counts the calls, queries and requests to leave.
     requests_read: u64,
-    /// Counts only the outcomes of admitted calls.
+    /// Counts only the outcomes, which are replies and errors, of admitted calls.
     outcomes_written: u64,
     ticks: Ticks,
     /// For how long the client has sent no request or, if it has a session, no bytes.
@@ -122,8 +120,6 @@ impl Exchange {
     /// Serves the connection, and completes with the reason why it ends.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<End> {
         match self.advance(context) {
-            // If `pending_end` is set, the connection ends, but only after the requests in flight are
-            // answered.
             Ok(()) if self.owes_outcomes() => Poll::Pending,
             Ok(()) => self.pending_end.take().map_or(Poll::Pending, Poll::Ready),
             Err(end) => Poll::Ready(end),
@@ -173,7 +169,6 @@ impl Exchange {
                 Some(Fate::Closed(ending)) => {
                     return session_closed_frame(ending).encode(self.socket.outgoing());
                 }
-                // The service has yet to process the entry that closes the session, so wait for that.
                 Some(Fate::Closing) => {}
                 _ => return,
             }
@@ -306,7 +301,6 @@ impl Exchange {
 
     /// Handles the frames that have arrived, until a limit in `may_read` is reached.
     fn read_frames(&mut self, context: &mut Context<'_>) -> Result<(), End> {
-        // `window` is the number of calls that may be unanswered. It shrinks while replies are large.
         let max_unanswered = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
         let mut reserved_replies = 0;
         while self.may_read(max_unanswered) {
@@ -355,7 +349,6 @@ impl Exchange {
                 self.requests_read += 1;
             }
             Frame::Cancel { number } => self.queries.cancel(number),
-            // The client confirms the private messages that the service has sent to its session.
             Frame::Received { below } => {
                 if let Ok(calls) = &self.calls {
                     calls.acknowledge_messages(below);
@@ -383,7 +376,6 @@ impl Exchange {
         if has_too_many_queries || self.refused_call.is_some() {
             return false;
         }
-        // Calls that have been read are staged in a buffer, and go to the log as a batch of limited size.
         let staged_bytes = self.calls.as_ref().map_or(0, |calls| calls.staged_bytes());
         self.socket.batch_has_room(staged_bytes)
     }
@@ -554,17 +546,15 @@ impl Exchange {
     /// alive too. A browser needs that prompt, because it may throttle timers, but still delivers messages.
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
         self.since_heartbeat += tick;
-        // `silence` is how long one side may send nothing. Heartbeats should be at most a third of that
-        // apart, so send one now if waiting for the next tick would exceed that gap.
+        // Heartbeats should be at most a third of the allowed silence apart.
         let gap_at_next_tick = self.since_heartbeat + tick;
         let is_due = gap_at_next_tick > self.silence.for_heartbeats() / 3;
         if !is_due || self.socket.has_unsent_bytes() {
             return Ok(());
         }
         self.since_heartbeat = Duration::ZERO;
-        // The heartbeat carries the sequence of the last processed log entry. Calls that the client sends
-        // afterwards come later in the log. If the client reconnects with unanswered calls, it sends this
-        // sequence back. The service can then tell whether it might have applied and forgotten those calls.
+        // If the client reconnects with unanswered calls, it sends this sequence back. Its later calls come
+        // later in the log, so the service can tell whether it might have applied and forgotten them.
         let last_processed = match &self.calls {
             Ok(calls) => calls.processed(),
             // A client that may only query has no calls in the log, and -1 precedes every entry.
@@ -575,15 +565,14 @@ impl Exchange {
         Ok(())
     }
 
-    /// Runs the checks that are due at each tick. An error ends the connection at once.
+    /// Runs the checks that are due at each tick of the timer. An error ends the connection at once.
     fn check_progress(&mut self, tick: Duration) -> Result<(), End> {
         let client_timeout = self.client_timeout();
         if self.pending_end.is_none() && self.socket.should_close_to_free_memory() {
             let detail = "other requests need the memory of this connection";
             self.begin_to_end(refuse_for_memory(&self.peer.app, detail).into());
         }
-        // A leader that is cut off may be replaced without noticing. So end the connection unless a Raft
-        // majority confirms in time that this server still leads.
+        // A leader that is cut off may be replaced without noticing.
         leadership::confirm(&self.peer, self.silence.for_leadership())?;
         self.check_client_reads(tick, client_timeout)?;
         self.check_service_replies(tick)?;
@@ -602,8 +591,7 @@ impl Exchange {
         if is_urgent { usual.min(SHORT_TIMEOUT) } else { usual }
     }
 
-    /// Fails if there are unsent bytes, and the client has taken none of them for as long as `limit`. `tick`
-    /// is the time since the previous check.
+    /// Fails if there are unsent bytes, and the client has taken none of them for as long as `limit`.
     fn check_client_reads(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
         let stuck_for = self.client_read_stall.stuck_for(self.socket.sending_progress(), tick);
         if stuck_for >= limit { Err(End::Gone) } else { Ok(()) }
@@ -622,7 +610,7 @@ impl Exchange {
         Err(self.peer.failure(error).into())
     }
 
-    /// Fails if the client has been idle for as long as `limit`. `tick` is the time since the previous check.
+    /// Fails if the client has been idle for as long as `limit`.
     ///
     /// With a session, any received byte counts as activity. Without a session, only a request does. A
     /// successful write to the socket never counts, because the kernel accepts bytes for a client that is

@@ -1,7 +1,6 @@
 //! Hands out a client's calls and queries, if they keep the protocol's order and the client's rate limit.
 //!
-//! A *message* is one WebSocket message, and holds any number of frames. A *request* is a frame with a call
-//! or a query. The rate limit is a number of requests per second, and other frames don't count.
+//! Only calls and queries count as requests for the rate limit, and other frames don't.
 
 use std::fmt::Display;
 use std::pin::Pin;
@@ -116,7 +115,6 @@ impl Inbox {
     /// calls.
     fn poll_allowance(&mut self, peer: &Peer, context: &mut Context<'_>) -> Poll<()> {
         while self.allowed_requests == 0 && self.waiting_requests > 0 {
-            // The rate limit counts per second. `next_second` is set if the limit has been used up.
             if let Some(next_second) = &mut self.next_second {
                 ready!(next_second.as_mut().poll(context));
             }
@@ -187,7 +185,6 @@ impl Inbox {
         if !self.is_allowed_now(frame, credit) {
             return Err(self.explain_violation(frame_offset, frame, credit));
         }
-        // Each call or query uses up one of the requests that the rate limit has allowed.
         match frame {
             Frame::Call { number, .. } | Frame::BinaryCall { number, .. } => {
                 self.call_kind = Some(frame.kind());

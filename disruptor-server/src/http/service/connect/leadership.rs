@@ -1,8 +1,8 @@
 //! Ends a service's connections that have heartbeats, if no Raft majority confirms that this server leads.
 //!
 //! A leader that is cut off, or whose disk hangs, may be replaced without noticing. The new leader then gives
-//! each session a *grace period* in which its client must reconnect. If the old leader kept sending
-//! heartbeats, its clients would stay with it, get no answers, and lose their sessions.
+//! each session a grace period in which its client must reconnect. If the old leader kept sending heartbeats,
+//! its clients would stay with it, get no answers, and lose their sessions.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,8 +54,7 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result {
 
 /// Asks a majority to confirm that this server leads, and records the result in the service's `leader_check`.
 async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout: Duration) {
-    // For a replicated service, `read_index` succeeds only if a majority confirms the leader. The index
-    // itself isn't needed.
+    // `read_index` succeeds only if a majority confirms the leader. The index itself isn't needed.
     let answer = tokio::time::timeout(timeout, cluster.read_index(&service.name)).await;
     let is_confirmed_in_time = matches!(answer, Ok(Ok(_)));
     // The confirmed leader might be another server, so check this server's role too. A service that isn't
@@ -73,8 +72,8 @@ async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout:
 /// The caller runs this while it opens a connection for a session. The client has only a grace period in
 /// which to reconnect, and must not spend that time waiting for a server that may no longer lead.
 pub(super) async fn wait_until_unconfirmed(peer: &Peer) -> ApiError {
-    // `confirm` needs a time limit, `silence`, and this connection has none yet. So borrow the limit of
-    // another connection to the service. If no connection has stored one, wait forever.
+    // This connection has no time limit yet, so it borrows that of another connection to the service, if
+    // there is one.
     let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
     loop {
         tokio::time::sleep(silence / 10).await;

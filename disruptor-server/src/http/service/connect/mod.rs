@@ -1,8 +1,5 @@
 //! Many calls and queries in flight on one WebSocket. `docs/reference/protocol.md` describes the protocol.
 //!
-//! The client's first frame is the *hello*, and the server responds with the *welcome*. The client numbers
-//! its calls, so that it can send them again after a reconnect.
-//!
 //! | module | purpose |
 //! |---|---|
 //! | `socket` | messages within the memory budget, and the closing handshake |
@@ -158,16 +155,13 @@ pub(in crate::http) async fn connect(
     let hosted = find(&app, &pipeline)?;
     let service = service_of(&hosted)?;
     let (response, on_upgrade) = handshake.accept(&headers)?;
-    // The memory for the connection's requests counts against the budgets of the pipeline and of the client.
     let account = app.memory.account(&pipeline).with_client(caller.address);
-    // The fixed memory that every socket needs counts against the client, but not against the pipeline.
+    // A socket's fixed memory counts against the client, but not against the pipeline.
     let memory = app.memory.client(caller.address).try_reserve(Use::Connections, socket::BASE_BYTES);
     let memory = memory
         .ok_or_else(|| refuse_for_memory(&app, "the server has no memory for another connection now"))?;
-    // A client without the role `write` may still connect and query. Only its calls get this error.
     let may_call = access.require(Role::Write);
-    // `access.caller()` is the verified identity that handlers see. The variable `caller` is something
-    // else: only an IP address.
+    // The variable `caller` is only an IP address, and not this verified identity.
     let identity = access.caller();
     let max_request_bytes = max_request_bytes(&app, &pipeline, caller);
     let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
@@ -219,7 +213,6 @@ async fn serve(peer: &Arc<Peer>, mut socket: Socket, may_call: Result) -> (Socke
     let end = poll_fn(|context| exchange.poll(context)).await;
     let mut exchange = exchange.into_inner();
     if matches!(end, End::Failed(_)) {
-        // If the connection has failed because its session has closed, tell the client why.
         exchange.tell_end_of_session().await;
     }
     (exchange.into_socket(), end)
@@ -239,7 +232,6 @@ async fn accept_hello(
     let Ok(received) = waited else { return Err(End::Idle) };
     let hello = peer.bind_to_identity(inbox.take_hello(received?)?);
     if let Err(forbidden) = may_call {
-        // The WebSocket stays open for queries, and each call will get this error.
         return Ok(Err(forbidden));
     }
     let calls = Box::pin(open(peer, hello)).await?;

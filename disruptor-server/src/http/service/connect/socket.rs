@@ -1,8 +1,7 @@
 //! Receives and sends the messages of a WebSocket within the memory budget, and closes it.
 //!
-//! A *frame* is a unit of the service's protocol, such as a call or a reply, unless it is called a control or
-//! close frame. A WebSocket *message* holds one or more frames, and is sent in *fragments*. A *batch* is the
-//! calls or replies that the connection handles at once. *The library* is `tungstenite`.
+//! A message holds one or more frames of the service's protocol. The WebSocket library, `tungstenite`, gets
+//! it in fragments.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
@@ -124,8 +123,6 @@ impl Socket {
             let received = ready!(self.stream.poll_next_unpin(context));
             match received {
                 Some(Ok(Message::Binary(message))) => {
-                    // `message_bytes` counts the bytes of the arriving message, to reserve memory for it.
-                    // This message is complete, so start the count again.
                     self.stream.get_mut().message_bytes = 0;
                     return Poll::Ready(Ok(message));
                 }
@@ -146,15 +143,13 @@ impl Socket {
         &mut self.outgoing
     }
 
-    /// Returns the current size limit of a batch of calls or replies.
+    /// Returns the current size limit of a batch: the calls or replies that the connection handles at once.
     pub(super) fn max_batch_bytes(&self) -> usize {
         if self.large_batch_memory.is_some() { LARGE_BATCH_BYTES } else { SMALL_BATCH_BYTES }
     }
 
     /// Whether a batch of calls or replies with this many `bytes` is still below its size limit.
     pub(super) fn batch_has_room(&mut self, bytes: usize) -> bool {
-        // Once a batch reaches the small limit, try to reserve memory for large batches. If that succeeds,
-        // `max_batch_bytes` stays large for the rest of the connection.
         if bytes >= SMALL_BATCH_BYTES && self.large_batch_memory.is_none() {
             self.large_batch_memory =
                 self.excess_memory.account().try_reserve(Use::Buffers, BATCH_COPIES * LARGE_BATCH_BYTES);
@@ -263,7 +258,6 @@ impl Socket {
         if is_last {
             self.sent_bytes = 0;
             self.outgoing.clear();
-            // After a large message, give back the memory that it has needed.
             self.outgoing.shrink_to(2 * self.max_batch_bytes());
         } else {
             self.sent_bytes = end;
