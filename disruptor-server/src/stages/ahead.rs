@@ -1,10 +1,9 @@
 //! Remembers which events of an unfinished batch a route stage has already delivered.
 //!
-//! A route publishes events to other pipelines, its *targets*. If one target fails, the stage retries the
-//! batch, while the other targets are *ahead*: they have their events. A target drops a resent event by its
-//! id, but remembers only recent ids, and the failure may outlast those. So a note in the stage's stream
-//! lists the delivered events until the stage's stored position has passed the batch. The note names each
-//! event together with its target, because the route may be edited meanwhile.
+//! If one target fails, the stage retries the batch, although the other targets have their events. A target
+//! drops a resent event by its id, but remembers only recent ids, and the failure may outlast those. So a
+//! note in the stage's stream lists the delivered events until the stage's stored position has passed the
+//! batch. The note names each event together with its target, because the route may be edited meanwhile.
 
 use std::collections::BTreeSet;
 
@@ -40,21 +39,18 @@ fn fingerprint(target: &str, id: &str) -> u64 {
 }
 
 /// Forgets which events a removed stage has delivered, so that a new stage with its name starts from scratch.
-/// The list of these events is a note: a small named value that `stream` stores.
 pub(crate) fn forget_routed(stream: &Stream, stage: &str) -> Result<(), Error> {
     let name = note_name(stage);
     if matches!(stream.note(&name), Ok(None)) {
         return Ok(());
     }
-    // The stage has a note, possibly an unreadable one. Replace it with an empty note, which lists no events.
+    // An empty note replaces the old one, even if that is unreadable.
     stream.save_note(&name, b"")
 }
 
 impl Ahead {
-    /// Loads the stage's note, a small named value that `stream` stores. The note lists the events of an
-    /// unfinished batch that the stage has already delivered. A missing or empty note lists no events.
+    /// Loads the stage's note. A missing or empty note lists no events.
     pub(super) fn load(stream: Stream, stage: &str) -> Result<Self, Failure> {
-        // `Wait` makes the stage retry, without blaming an event.
         let failed =
             |error: &dyn std::fmt::Display| Failure::Wait(format!("cannot read what was routed: {error}"));
         let name = note_name(stage);

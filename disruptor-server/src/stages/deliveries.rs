@@ -3,8 +3,6 @@
 //! Every event gets an id that identifies its origin. A pipeline deduplicates by these ids, so events that
 //! are resent after a crash aren't published twice. It remembers the ids of its last 100,000 events however
 //! late they are resent, so the stage's position is stored well before the target has accepted that many.
-//!
-//! The *source* is the stage's own pipeline, and a *target* is a pipeline that gets its events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,7 +43,7 @@ struct Target {
     first_unstored: Option<Sequence>,
     /// The target's sequence of the last delivered event.
     last_in_target: Sequence,
-    /// The source sequences of the last waiting event and of the last delivered event.
+    /// In the stage's own pipeline, the sequences of the last waiting event and of the last delivered event.
     last_waiting_in_source: Option<Sequence>,
     last_delivered_in_source: Option<Sequence>,
 }
@@ -118,8 +116,7 @@ impl Deliveries {
             .flat_map(|(name, target)| target.delivered_ids.iter().map(move |id| (&**name, &**id)))
     }
 
-    /// Gets an inlet, which is a handle for publishing, for each target that has waiting events. If a target
-    /// is missing, this fails with `Wait`, so that the batch is retried without limit.
+    /// Gets an inlet for each target that has waiting events. If a target is missing, this fails with `Wait`.
     pub(super) fn find_targets(&mut self) -> Result<(), Failure> {
         for (name, target) in self.targets.iter_mut().filter(|(_, target)| !target.waiting.is_empty()) {
             if target.inlet.is_none() && !self.neighbours.relay.get().is_some_and(|it| it.is_elsewhere(name))
@@ -208,7 +205,6 @@ impl Target {
             // a change of its definition or of its leader.
             self.inlet = None;
         }
-        // If this server has only a standby of the target, relay the events to the target's leader.
         if published == Err(InletError::Refused(PublishError::Standby))
             && let Some(relay) = neighbours.relay.get()
         {
@@ -231,8 +227,6 @@ impl Target {
                     self.first_unstored = None;
                 }
                 let reason = format!("cannot publish to the pipeline `{name}`: {error}");
-                // An error is lasting if an event can never be published, for example because it is too
-                // large. `Event` then leads to a dead letter. `Wait` retries the batch without limit.
                 Err(if error.is_lasting() { Failure::Event(reason) } else { Failure::Wait(reason) })
             }
         }

@@ -1,7 +1,4 @@
 //! An event on its way to another pipeline, and the id by which a receiver recognizes a repetition.
-//!
-//! To *route* an event is to publish it to another pipeline, the *target*. The parameter `source` is
-//! `PIPELINE/STAGE`, the stage that sends the event.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -20,8 +20,8 @@ pub(crate) trait Handler: Send {
         1
     }
 
-    /// Returns the handler's *window*: how many events beyond the stage's position it may work on
-    /// concurrently. Returns `None` if the handler works on batches instead.
+    /// Returns the handler's window: how many events beyond the stage's position it may work on concurrently.
+    /// Returns `None` if the handler works on batches instead.
     ///
     /// Only a handler with a window implements `poll`, `has_reports`, `wake_within` and `drain`.
     fn window(&self) -> Option<usize> {

@@ -1,7 +1,5 @@
 //! What the stages of a pipeline do with an event. Each kind of stage is one module that implements [`Kind`].
 //!
-//! A *pointer* is a JSON pointer to a part of a definition. A *scoped token* may use only certain pipelines.
-//!
 //! | module | purpose |
 //! |---|---|
 //! | `filter`, `file`, `http`, `nats`, `route`, `exec`, `custom` | the kinds |
@@ -255,8 +253,6 @@ fn out_of_scope(place: String, text: String) -> Problem {
 /// Replaces each `***` in an edited definition with the secret at the same place in the original. A stage keeps
 /// its secrets only if its URL is unchanged. Otherwise, an editor could learn a secret by redirecting it.
 pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::Result<Definition> {
-    // Convert both definitions to JSON with their secrets in clear text, so that pointers can address the
-    // secrets.
     let mut new = disruptor_api::with_secrets(edited)?;
     let old = disruptor_api::with_secrets(original)?;
     for (name, stage) in &edited.stages {

@@ -1,7 +1,4 @@
 //! The graph of a server's pipelines that publish to each other.
-//!
-//! A pipeline's *targets* are the pipelines to which its stages publish. Its *inlet* is the handle through
-//! which other pipelines' stages publish to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -100,8 +97,6 @@ impl Neighbours {
         // The number lets the guard tell this pipeline from a later one with the same name.
         // Relaxed: the numbers only have to differ.
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
-        // `inlet` is the handle with which stages publish to this pipeline. They may not publish to a
-        // service's pipeline, so for a service, store an error text in place of the handle.
         let inlet = match crate::services::write_protection(definition) {
             Some(problem) => Err(problem.text),
             None => Ok(inlet),
@@ -158,7 +153,6 @@ fn reject_cycle<'a>(
     hides_names: bool,
     targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
 ) -> Result<(), Problem> {
-    // `pointer` is the JSON pointer to where the definition names the target.
     for (target, pointer) in targets(definition) {
         let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
         let cycle = show_cycle(&definition.name, &path, hides_names);

@@ -1,8 +1,6 @@
 //! Reads a pipeline's events through its filters and maps.
 //!
-//! The results of filters and maps aren't stored, so a reader runs them again. Its *view* is the list of
-//! those filters and maps. An event *passes* if no filter drops it, and none of them fails on it.
-//! `View::mapped` then returns the event with the output of the maps.
+//! The results of filters and maps aren't stored, so a reader runs them again.
 
 use std::io;
 use std::path::PathBuf;
@@ -74,7 +72,6 @@ pub(crate) enum Polled<'a> {
 
 impl Reader {
     pub(crate) fn new(consumer: Consumer, mut view: View, after: Option<Lineage>) -> Self {
-        // Count the filters' memory against the same account as the consumer's buffers.
         view.charge_to(consumer.memory());
         Self {
             consumer,
@@ -139,7 +136,6 @@ impl Reader {
             // The last `poll` stopped early, and may have left events unread, so don't wait for a new one.
             // Yield, because the caller's loop would otherwise monopolize the runtime's thread.
             tokio::task::yield_now().await;
-            // This waits only if a filter needs more memory.
             self.view.wait_for_grant_async().await;
             return Ok(true);
         }
@@ -159,7 +155,6 @@ impl Reader {
             match self.find_next_passing()? {
                 Found::Event => return Ok(Some(self.view.mapped(self.consumer.current()?))),
                 Found::Nothing => return Ok(None),
-                // `wait_for_grant` blocks only if a filter needs more memory.
                 Found::Interrupted => _ = self.view.wait_for_grant(),
             }
         }

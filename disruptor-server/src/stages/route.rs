@@ -1,7 +1,4 @@
 //! Publishes events to other pipelines of the server.
-//!
-//! A *target* is a pipeline that gets events. A `View` runs jq filters on an event. Here, each view has at
-//! most one: the definition's `when`, which selects the events to route, or its `by`, which picks the target.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +23,8 @@ const AS_MAP: bool = true;
 /// Chooses the pipeline for each event.
 #[derive(Clone, Debug)]
 struct Router {
-    /// The filters `when` and `by`, in that order. The result of `by` is looked up in `cases`. If the
-    /// definition omits a filter, its view is empty.
+    /// The filters `when` and `by`, in that order. `when` selects the events to route, and the result of `by`
+    /// is looked up in `cases`. If the definition omits a filter, its view is empty.
     views: [View; 2],
     cases: BTreeMap<String, String>,
     otherwise: Option<String>,
@@ -123,11 +120,9 @@ impl Router {
     /// Returns the pipeline to which an event is routed, or `Unmatched` if there is none.
     fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
         let [when, by] = &mut self.views;
-        // The jq filter `when` decides whether the event is routed at all.
         if !run_jq("when", when, event)? {
             return Err(Unrouted::Unmatched);
         }
-        // The optional jq program `by` computes a value, which selects one of the `cases`.
         let is_by_defined = !by.is_empty();
         let has_value = is_by_defined && run_jq("by", by, event)?;
         if has_value {
@@ -191,8 +186,6 @@ impl Handler for Route {
             }
             // The event goes to no other pipeline, but the downstream stages still get it.
             Err(Unrouted::Unmatched) => {}
-            // The filter was stopped before it had a result. End the batch here, and get the event again
-            // later.
             Err(Unrouted::Interrupted) => return Ok(Taken::Deferred),
             Err(Unrouted::Failed(reason)) => return Err(Failure::Event(reason)),
         }
@@ -217,8 +210,7 @@ impl Handler for Route {
 
     fn stored(&mut self) {
         self.deliveries.note_position_stored();
-        // The stage's position has just been stored, so a restart won't repeat the finished batches.
-        // `saved_deliveries` only prevents duplicates after a restart, so it can forget those batches.
+        // A restart won't repeat the finished batches now that the position is stored.
         self.saved_deliveries.forget_up_to(self.last_finished);
     }
 }

@@ -1,8 +1,8 @@
 //! The targets that stages may call. Both the host name and its resolved address are checked, because the
 //! owner of a name can point it at a private address.
 //!
-//! A *target* is an entry of the operator's setting `allow.targets`. A URL's host must match a target. If
-//! that host is a name, each address that it resolves to must also be public, or match a target itself.
+//! A URL's host must match an entry of the operator's setting `allow.targets`. If that host is a name, each
+//! address that it resolves to must also be public, or match an entry itself.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,7 +19,7 @@ pub(super) struct Targets {
     allowed: Vec<Target>,
 }
 
-/// A host and an optional port. Without a port, all ports are allowed.
+/// An entry of `allow.targets`: a host and an optional port. Without a port, all ports are allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Target {
     host: Host,

@@ -1,8 +1,4 @@
 //! Applies the filters and maps of a pipeline to an event.
-//!
-//! A `View` is a list of filters and maps, such as those upstream of a stage or a reader. A *grant* is the
-//! memory that a filter or map may use in one attempt. If it needs more, the event is run again with a larger
-//! grant. Large grants are reserved from the server's memory budget, and may have to wait for room.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -133,7 +129,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Filters and maps in their order.
+/// Filters and maps in their order, such as those upstream of a stage or a reader.
 #[derive(Debug)]
 pub(crate) struct View {
     stages: Vec<PureStage>,
@@ -237,7 +233,6 @@ impl View {
             if let Some(passage) = self.try_pass(event) {
                 return passage;
             }
-            // The server's memory budget has no room for the stages now.
             let has_memory = self.wait_for_grant();
             if !has_memory {
                 return Passage::Interrupted;
@@ -245,13 +240,12 @@ impl View {
         }
     }
 
-    /// Runs an event through all stages. If a filter runs out of its *grant*, the memory that it may use,
-    /// this reruns the event with a larger grant.
+    /// Runs an event through all stages. If a filter runs out of its grant, the memory that it may use in one
+    /// attempt, this reruns the event with a larger grant.
     ///
     /// Returns `None` if the server's budget has no room for a grant. The caller then calls
     /// [`wait_for_grant`](Self::wait_for_grant), and tries the same event again.
     pub(crate) fn try_pass(&mut self, event: &Event<'_>) -> Option<Passage> {
-        // A filter's limits grow with the size of the event as it was published, before any map changed it.
         self.allowance.event_bytes = self.published_bytes.unwrap_or(event.payload().len());
         // Begin with a multiple of the event's size, because a large event usually needs more memory. But if
         // the previous call returned `None`, go on with the grant that it was waiting for.
@@ -265,7 +259,6 @@ impl View {
             if !may_retry_with_more {
                 return Some(passage);
             }
-            // `granted_bytes` is what the filter really had: `grant`, but at least `UNRESERVED_BYTES`.
             wanted = self.allowance.granted_bytes * GRANT_FACTOR;
         }
     }
@@ -279,7 +272,6 @@ impl View {
         }
         let grant = wanted.min(self.max_grant());
         if !self.memory.try_resize(grant) {
-            // `wait_for_grant` will wait for this amount.
             self.awaited_grant = Some(grant);
             return None;
         }
@@ -395,7 +387,6 @@ impl View {
             };
             match passes {
                 Ok(true) if stage.is_map => {
-                    // Make the map's output the input of the next stage.
                     mem::swap(&mut self.mapped_data, &mut self.output_buffer);
                     is_mapped = true;
                 }

@@ -1,11 +1,7 @@
-//! Runs the code of a stage so that a crash of the process can be traced to it, and applies the *verdict* on
+//! Runs the code of a stage so that a crash of the process can be traced to it, and applies the verdict on
 //! the stage's last crash: retry, wait, halt, or dead-letter the event.
 //!
-//! A `Place` is a stage and the event that it handles. For other work, such as saving a snapshot, the place
-//! has an `Activity` as a negative sequence. A *marker* names the place in a file while the stage is there,
-//! so it survives a kill. It costs a write, so markers are used only after a crash. An `Attribution` names
-//! the place only in memory, for the handler of fatal signals. A stage's *backlog* is the events that were
-//! already committed when it started.
+//! A marker survives a kill, but costs a write, so markers are used only after a crash.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -48,8 +44,8 @@ pub(crate) struct CrashGuard {
 }
 
 impl PipelineCrashes {
-    /// Returns the guard for a stage. The events before `backlog_end` were already committed when the stage
-    /// started, so one of them may have crashed the previous process.
+    /// Returns the guard for a stage. Its backlog, the events before `backlog_end`, was already committed
+    /// when the stage started, so one of those events may have crashed the previous process.
     pub(crate) fn guard(&self, stage: &str, backlog_end: Sequence) -> CrashGuard {
         let id = StageId { pipeline: hash(&self.pipeline), stage: hash(stage) };
         let crashed_at = match &self.recorder {
@@ -81,9 +77,7 @@ impl CrashGuard {
         let place = Place { id: self.id, sequence };
         // A clean stop resets `consecutive_crashes`, but not `crashed_at`, so check both.
         let follows_crash = recorder.consecutive_crashes > 0 || self.crashed_at.get().is_some();
-        // Keeps `place` in a file during `run`, where the next process finds it even after a kill.
         let _marker = if follows_crash { self.refuse_or_mark(recorder, place, stopper)? } else { None };
-        // Keeps `place` in memory during `run`, for the signal handler to write on a fatal signal.
         let _attribution = Attribution::new(&recorder.running_file, place);
         run()
     }
@@ -111,7 +105,7 @@ impl CrashGuard {
     }
 
     /// Fails if an earlier crash forbids the stage to run the event or activity at `place`. Otherwise returns
-    /// a `Marker` if one is needed. The marker keeps `place` in a file, for the next process to find.
+    /// a `Marker` if one is needed.
     fn refuse_or_mark<'a>(
         &self,
         recorder: &'a Recorder,
@@ -135,7 +129,6 @@ impl CrashGuard {
     }
 
     /// Writes a marker for the event or activity at `place`, if it might have crashed the previous process.
-    /// The marker tells the next process what the stage was doing if this process dies too.
     fn mark_if_needed<'a>(
         &self,
         recorder: &'a Recorder,
@@ -144,15 +137,14 @@ impl CrashGuard {
     ) -> Option<Marker<'a>> {
         let earlier_places = self.visited_places.get();
         self.visited_places.set(earlier_places.saturating_add(1));
-        // The backlog is the events that were committed when the stage started, so the previous process may
-        // have handled them. An activity has a negative sequence, so it always counts as backlog.
+        // An activity has a negative sequence, so it always counts as backlog.
         let is_in_backlog = place.sequence < self.backlog_end;
         let needs_marker = match recorder.consecutive_crashes {
             0 => false,
             // A marker costs a write, so mark only the start of the backlog.
             1 => is_in_backlog && earlier_places < MAX_MARKED_EVENTS,
-            // Mark the whole backlog, and in any case the first events. On a replica, `backlog_end` can be
-            // too low, because older events may not have been committed yet when the stage started.
+            // On a replica, `backlog_end` can be too low, because older events may not have been committed
+            // yet when the stage started.
             _ => is_in_backlog || earlier_places < MIN_MARKED_EVENTS,
         };
         if needs_marker { Some(recorder.mark(place, stopper)) } else { None }
@@ -170,7 +162,6 @@ impl CrashGuard {
     /// Returns why the stage must not retry the event or activity at which it last crashed, or `None` if it
     /// may retry.
     fn refusal(&self, recorder: &Recorder, record: &Record) -> Option<Failure> {
-        // `signals_here` counts the fatal signals at `place`, and `signals_anywhere` all of the stage's.
         let Record { place, signals: signals_here, kills, stage_signals: signals_anywhere, .. } = *record;
         let task = describe_task(place.sequence);
         let killed = format!(
@@ -189,7 +180,6 @@ impl CrashGuard {
                 "the stage has crashed the server's process {signals_anywhere} times, the last time while \
                  {task}; {remedy}"
             ))),
-            // `Failure::Event` fails only this event, which becomes a dead letter. The stage continues.
             Verdict::DeadLetter => Some(Failure::Event(format!(
                 "the stage crashed the server's process {signals_here} times while handling this event"
             ))),
@@ -199,8 +189,8 @@ impl CrashGuard {
 
 /// Whether the verdict on a stage's crash at `crashed_at` applies when the stage reaches `sequence`.
 fn verdict_applies(crashed_at: Sequence, sequence: Sequence) -> bool {
-    // A negative sequence is an `Activity`, such as saving a snapshot. The verdict on a crash in an activity
-    // already applies when the stage starts.
+    // The verdict on a crash in an activity, which has a negative sequence, already applies when the stage
+    // starts.
     let was_outside_event = crashed_at < 0;
     let is_starting = sequence == Activity::Start as Sequence;
     sequence == crashed_at || (was_outside_event && is_starting)

@@ -4,9 +4,7 @@
 //! Writes aren't synced, because they only have to survive the process. `docs/reference/formats.md` describes
 //! the layout.
 //!
-//! The file consists of records of one size: a header, the record for a fatal signal, and then the markers. A
-//! *marker* names the event or activity that a stage is busy with, and is cleared afterwards. So it shows
-//! what the stage was doing even if the process was killed.
+//! The file consists of records of one size: a header, the record for a fatal signal, and then the markers.
 
 use std::fs::{self, File};
 use std::io;
@@ -41,7 +39,7 @@ pub(super) fn hash(name: &str) -> u64 {
     u64::from_le_bytes(*Sha256::digest(name).first_chunk().expect("it has 32 bytes")) | 1
 }
 
-/// What a stage was doing.
+/// A stage, and the event or activity that it is busy with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Place {
     pub(super) id: StageId,
@@ -88,7 +86,6 @@ pub(super) struct Crash {
 pub(super) fn read_previous_crash(directory: &Path) -> Option<Crash> {
     let bytes = fs::read(directory.join(NAME)).ok()?;
     let (records, _partial_record) = bytes.as_chunks::<RECORD_BYTES>();
-    // `fatal` says which stage raised a fatal signal, if any. Each marker says what a stage was busy with.
     let [header, fatal, markers @ ..] = records else { return Some(Crash::default()) };
     // `VERSION` is a constant, so this pattern matches only a header with that version.
     let [VERSION, started, earlier_crashes] = decode_words(header) else { return Some(Crash::default()) };
@@ -120,7 +117,6 @@ pub(super) fn erase_marker(file: &File, slot: usize) {
 /// Overwrites the marker with the index `slot`. An error is ignored: the server then just has less
 /// information about a crash when it restarts.
 fn write_slot(file: &File, slot: usize, record: &[u8; RECORD_BYTES]) {
-    // The markers follow the record for a fatal signal.
     let first_marker_offset = FATAL_OFFSET + RECORD_BYTES;
     let offset = first_marker_offset + slot * RECORD_BYTES;
     let _ = file.write_all_at(record, offset as u64);

@@ -1,10 +1,9 @@
 //! Prevents an event or a stage that crashes the process from crashing it again after every restart.
 //!
 //! Normally, a stage writes nothing, and a record is written only on a fatal signal ([`signals`]). After a
-//! crash, each stage writes a *marker* for each event of its backlog ([`log`]). That is an entry in the file
-//! `.running`, which names the event while the stage handles it. If the process crashes again, the markers
-//! identify the suspect events, even if the process was killed. Suspects are retried one at a time, and
-//! [`verdict`] decides what happens to them. [`service`] applies the same records to a service.
+//! crash, each stage writes a marker for each event of its backlog ([`log`]). If the process crashes again,
+//! the markers identify the suspect events, even if the process was killed. Suspects are retried one at a
+//! time, and [`verdict`] decides what happens to them. [`service`] applies the same records to a service.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -104,7 +103,6 @@ impl Crashes {
         if records != stored {
             records::store(directory, &records);
         }
-        // From here on, a fatal signal is recorded in `.running`.
         signals::install();
         // While a stage has yet to retry a suspected crash, all stages must write to `.running` what they are
         // doing. They do so only if the count is above 0, so use at least 1, even after a clean stop.

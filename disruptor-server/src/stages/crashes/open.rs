@@ -1,11 +1,4 @@
 //! The records and markers that the stages of a running server share.
-//!
-//! A *marker* says what a stage is doing, in case the process is killed. It is written to a *slot*, a
-//! numbered entry of the file `.running` (`Recorder::running_file`). A *record* remembers at which event or
-//! activity a stage has crashed.
-//!
-//! A *suspect* is a stage that retries that event or activity. It takes a *turn*, during which no other stage
-//! sets a marker, so that another crash can have only one cause.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -48,7 +41,8 @@ pub(super) struct State {
     is_closed: bool,
 }
 
-/// The time in which a suspect runs alone. Other stages wait in [`Recorder::mark`] meanwhile.
+/// The time in which a suspect retries alone, so that another crash can have only one cause. Other stages
+/// wait in [`Recorder::mark`] meanwhile.
 #[derive(Clone, Copy, Debug)]
 struct Turn {
     suspect: StageId,
@@ -134,18 +128,16 @@ impl Recorder {
         }
     }
 
-    /// Writes a marker that a stage is at `place`. If this process dies, the next one finds the marker.
+    /// Writes a marker that a stage is at `place`, once no suspect has the turn.
     pub(super) fn mark(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
-        // If another stage has the turn to run alone, wait until that turn ends or expires.
         let mut state = self.wait_while(stopper, State::is_turn_taken);
         let slot = self.set_marker(&mut state, place);
         Marker { recorder: self, place, slot, is_suspect: false }
     }
 
     /// Like `mark`, for a stage that retries `place`, where it last crashed. The stage first waits for a
-    /// limited time until it can run alone, so that another crash can have only one cause.
+    /// limited time until it can run alone.
     pub(super) fn wait_to_run_alone_and_mark(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
-        // While this stage has the turn, the other stages can set no new markers.
         let claimed_at = self.claim_turn(place.id, stopper);
         // Any other stage that has a marker is still busy, so let it finish.
         let mut state =
@@ -198,8 +190,11 @@ impl Recorder {
     }
 }
 
-/// A guard that clears a marker when it is dropped. This also happens after a panic, because a caught panic
-/// doesn't crash the process.
+/// A marker names a stage's place in a slot of the file `.running`, where the next process finds it even
+/// after a kill.
+///
+/// Dropping this guard clears the marker. This also happens after a panic, because a caught panic doesn't
+/// crash the process.
 pub(super) struct Marker<'a> {
     recorder: &'a Recorder,
     place: Place,

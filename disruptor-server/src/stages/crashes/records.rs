@@ -1,6 +1,4 @@
-//! The file `.crashes`, which keeps the records of crashed stages from one run of the server to the next. A
-//! record has the crashes of one stage, and the verdict: what the stage does when it reaches that place
-//! again.
+//! The file `.crashes`, which keeps the records of crashed stages from one process to the next.
 
 use std::fs;
 use std::path::Path;

@@ -1,10 +1,6 @@
 //! Isolates a service that crashes the process. A service's inputs never become dead letters, because all
 //! replicas must apply the same inputs. Instead, the service fails and waits for an operator.
 //!
-//! A *place* is a handler and the sequence at which it runs. A *record* counts the crashes at a place, and
-//! outlives the process. A *marker* is a place that is written to a file in advance, so that the next start
-//! finds it even if the process was killed.
-//!
 //! A replay must stay fast, so a service writes one marker for its whole recovery rather than one for each
 //! input. A fatal signal still identifies the input, because the signal handler writes the thread's place. A
 //! kill runs no signal handler, so it shows only that a recovery was running.
@@ -59,8 +55,8 @@ impl ServiceCrashes {
         Place { id: StageId { pipeline: self.pipeline_hash, stage: handler }, sequence }
     }
 
-    /// Returns the `Place` under which a crash during the service's recovery is recorded. A place normally
-    /// names a handler and a sequence. A recovery has neither, so two constants stand in for them.
+    /// Returns the place of the service's recovery. A recovery has neither a handler nor a sequence, so two
+    /// constants stand in for them.
     fn recovery_place(&self) -> Place {
         self.place(RECOVERY, Activity::Start as Sequence)
     }
@@ -122,7 +118,6 @@ impl Isolation for ServiceCrashes {
         if place.sequence <= self.highest_forbidden.load(Ordering::Relaxed) {
             self.check_crash_records(place)?;
         }
-        // If this thread gets a fatal signal before `leave`, the signal handler writes `place` to the file.
         signals::enter(&self.recorder.running_file, place);
         Ok(())
     }
@@ -139,8 +134,6 @@ impl Isolation for ServiceCrashes {
         self.check_recovery(&state.records)?;
         // `enter` looks for earlier crashes of a handler only up to `highest_forbidden`.
         self.highest_forbidden.store(self.highest_forbidden_sequence(&state.records), Ordering::Relaxed);
-        // Write a marker to the file `.running`. If the process ends during the recovery, the next process
-        // finds the marker there.
         if marker_slot.is_none() {
             *marker_slot = Some(self.recorder.set_marker(&mut state, self.recovery_place()));
         }

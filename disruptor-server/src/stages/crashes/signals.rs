@@ -4,8 +4,7 @@
 //! `exit` runs its hooks on the calling thread. So during normal operation, a stage only has to set a
 //! thread-local variable.
 //!
-//! That variable holds a `Place`, which names a stage and its event or other activity. The signal handler
-//! writes the place to the file `.running`, where the next process finds it.
+//! The signal handler writes that variable's `Place` to the file `.running`, where the next process finds it.
 #![expect(unsafe_code, reason = "the standard library can't install a signal handler")]
 
 use std::cell::Cell;

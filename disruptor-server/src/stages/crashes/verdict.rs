@@ -3,11 +3,6 @@
 //! An event is dead-lettered only because of fatal signals on the stage's own thread. A kill doesn't prove
 //! that the event is at fault, because the kernel's OOM killer and an operator send the same signal. Repeated
 //! kills therefore only halt the stage, so no event is lost.
-//!
-//! A *kill* is any crash for which no stage has recorded a fatal signal. A `Place` is a stage and the event
-//! or activity that it was at. The list of running stages, `Crash::marked`, comes from the *markers* that
-//! stages write before their work. They write those only after a crash, so the list is usually empty for the
-//! first crash.
 
 use std::cmp::Ordering;
 
@@ -49,7 +44,7 @@ pub(super) enum Verdict {
     Halted,
 }
 
-/// The crashes of one stage.
+/// The crashes of one stage, and the verdict on the last one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     /// The place of the last crash.
@@ -57,7 +52,7 @@ pub(super) struct Record {
     pub(super) verdict: Verdict,
     /// The number of fatal signals at `place`.
     pub(super) signals: u32,
-    /// The number of other crashes at `place`.
+    /// The number of kills at `place`: crashes for which no stage has recorded a fatal signal.
     pub(super) kills: u32,
     /// The total number of fatal signals in this stage.
     pub(super) stage_signals: u32,
@@ -82,7 +77,8 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
     });
 }
 
-/// Adds a crash to the records of the stages that were running, and gives each a new verdict.
+/// Adds a crash to the records of the stages that were running, and gives each a new verdict. Only markers
+/// show which stages those were, so usually none is known for the first crash.
 pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
     match crash.fatal {
         Some(fatal) => judge_signal(records, fatal, &crash.marked, now),
@@ -127,7 +123,6 @@ fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
         Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
     let Some(index) = records.iter().position(|it| it.place.id == place.id) else { return record };
     let earlier = records.swap_remove(index);
-    // `stage_signals` counts for the whole stage, but `signals` and `kills` count only for one place.
     record.stage_signals = earlier.stage_signals;
     let is_stuck_at_same_place = earlier.place == place && earlier.verdict != Verdict::Cleared;
     if is_stuck_at_same_place {

@@ -5,9 +5,8 @@
 //! file's first event, the `suffix` of the file's name, and a `checksum` of these. A file belongs to the
 //! stage only while it is empty or begins with the recorded event.
 //!
-//! A file is named `SEQUENCE` + suffix + `.ndjson`. The *suffix* is empty, `.PIPELINE.STAGE`, or that with a
-//! number, and keeps apart the files of stages that share a directory. A *stamp* is an event's sequence and
-//! time, with which the event's line in a file begins.
+//! A file is named `SEQUENCE` + suffix + `.ndjson`. The suffix is empty, `.PIPELINE.STAGE`, or that with a
+//! number, and keeps apart the files of stages that share a directory.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -26,7 +25,8 @@ const DIGITS: usize = 20;
 /// The length of the longest [`Stamp`] in a line.
 const MAX_STAMP_BYTES: u64 = 80;
 
-/// Identifies an event. The sequence alone isn't enough, because every pipeline counts from 0.
+/// Identifies an event by its sequence and its time, with which its line in a file begins. The sequence alone
+/// isn't enough, because every pipeline counts from 0.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stamp {
     pub(super) sequence: Sequence,
@@ -88,7 +88,6 @@ impl Entry {
     /// in another directory.
     fn decode(line: &[u8]) -> Option<Self> {
         let Line { entry, checksum } = serde_json::from_slice(line).ok()?;
-        // The lines of releases up to dd7a798a have no checksum.
         let is_damaged = checksum.is_some_and(|stored| stored != entry.checksum());
         if is_damaged || entry.suffix.contains('/') { None } else { Some(entry) }
     }
@@ -146,15 +145,13 @@ enum Candidates {
 }
 
 impl Ledger {
-    /// Opens or creates the ledger, which lists the stage's files. `look_up` tells whether the pipeline's
-    /// stream has a given event.
+    /// Opens or creates the ledger. `look_up` tells whether the pipeline's stream has a given event.
     pub(super) fn open(
         location: Location,
         look_up: impl FnMut(&Stamp) -> io::Result<InStream>,
     ) -> io::Result<Self> {
         let mut ledger = Self { location, entries: Vec::new() };
         ledger.location.create_directories()?;
-        // List only the files that hold this pipeline's events, and that still exist.
         ledger.entries = ledger.own_entries(look_up)?;
         ledger.forget_missing()?;
         ledger.save()?;
@@ -163,8 +160,6 @@ impl Ledger {
         // configured `directory`.
         let is_in_pipeline_directory = ledger_path.starts_with(&ledger.location.pipeline_directory);
         if is_in_pipeline_directory {
-            // Create a witness: an empty file that shows that the ledger has been written. If the ledger is
-            // missing later, the stage then knows that it was lost.
             files::add_witness(ledger_path);
         }
         Ok(ledger)
@@ -175,8 +170,7 @@ impl Ledger {
     }
 
     /// Returns the entries of the files that hold this pipeline's events, oldest first. That excludes files
-    /// from an earlier pipeline of the same name, and files whose events were lost in a failover. `look_up`
-    /// tells whether the pipeline's stream has a file's first event.
+    /// from an earlier pipeline of the same name, and files whose events were lost in a failover.
     fn own_entries(&self, look_up: impl FnMut(&Stamp) -> io::Result<InStream>) -> io::Result<Vec<Entry>> {
         match self.candidates()? {
             Candidates::Listed(entries) => Self::own_among_listed(entries, look_up),
@@ -185,7 +179,6 @@ impl Ledger {
     }
 
     /// Takes the `entries` of an intact ledger, and keeps those whose files hold this pipeline's events.
-    /// `look_up` tells whether the pipeline's stream has a file's first event.
     ///
     /// All files of one ledger were written from the same series of events. So if one file holds this
     /// pipeline's events, all older files do too, and only entries at the end have to be dropped.
@@ -195,7 +188,7 @@ impl Ledger {
     ) -> io::Result<Vec<Entry>> {
         while let Some(newest) = entries.last() {
             match look_up(&newest.first)? {
-                // `Unknown` means that retention has removed the event. The ledger is then trusted.
+                // If retention has removed the event, the ledger is trusted.
                 InStream::Yes | InStream::Unknown => break,
                 InStream::No => entries.pop(),
             };
@@ -204,8 +197,7 @@ impl Ledger {
     }
 
     /// Keeps the `entries` whose files hold this pipeline's events, oldest first. The entries come from a
-    /// search of the directory, so each one is checked. `look_up` tells whether the pipeline's stream has a
-    /// file's first event.
+    /// search of the directory, so each one is checked.
     fn own_among_found(
         &self,
         entries: Vec<Entry>,
@@ -238,7 +230,6 @@ impl Ledger {
             Ok(text) => return self.candidates_from_ledger(&text),
             Err(error) => error,
         };
-        // A missing ledger counts as lost if an empty marker file beside it shows that it was once written.
         let was_lost = files::check_not_lost(&self.location.ledger).is_err();
         if was_lost {
             Ok(Candidates::Found(self.rebuild(Vec::new())?))
@@ -347,7 +338,6 @@ impl Ledger {
 
     /// Returns the files that may contain `sequence` or later events, oldest first.
     pub(super) fn files_with_events_from(&self, sequence: Sequence) -> Vec<PathBuf> {
-        // Begin with the last file that starts at or before `sequence`, or else with the oldest file.
         let first = self.entries.iter().rposition(|entry| entry.first.sequence <= sequence).unwrap_or(0);
         self.entries[first..].iter().map(|entry| self.path(entry)).collect()
     }

@@ -2,9 +2,6 @@
 //!
 //! An event counts as handled only if its line was just written to a file that still exists, or was found in
 //! one of the stage's own files. If another process changes the current file, the stage starts a new file.
-//!
-//! The *ledger* is the list of the files that the stage has created. A `Stamp` identifies an event by its
-//! sequence and its time.
 
 mod fence;
 mod ledger;
@@ -223,7 +220,7 @@ impl Current {
 }
 
 impl Files {
-    /// Opens the ledger, which lists the stage's files. If possible, reopens the newest file for appending.
+    /// Opens the ledger. If possible, reopens the newest file for appending.
     fn open(
         location: Location,
         lease: Lease,
@@ -233,8 +230,6 @@ impl Files {
         // Opening rewrites the ledger, and may cut off a line.
         let mut fence = Fence::new(location.clone(), lease);
         let _lock = fence.lock()?;
-        // The ledger forgets a file if `find_in_stream` shows that its events aren't this stream's. Such a
-        // file comes from an earlier pipeline with the same name, or has events that were lost in a failover.
         let ledger = Ledger::open(location, |stamp| find_in_stream(consumer, stamp))?;
         // `find_in_stream` has left `consumer` at old events, with their journal segment open. Move
         // `consumer` to the stream's end, so that retention can remove that segment.
@@ -255,7 +250,6 @@ impl Files {
             fence,
             rotate_bytes: stage.rotate.0,
             keep: stage.keep,
-            // This makes the first write apply the limit `keep` to the existing files.
             must_remove_old_files: true,
             current,
             search: None,
@@ -384,7 +378,6 @@ impl Handler for Files {
         // A batch ends once it fills the file that it will go to.
         let room_in_file = match &self.current {
             Some(current) if current.length < self.rotate_bytes => self.rotate_bytes - current.length,
-            // The batch will go to a new file.
             _ => self.rotate_bytes,
         };
         let max_batch_bytes = room_in_file.min(MAX_BATCH_BYTES as u64);

@@ -1,9 +1,5 @@
 //! The `http` stage with several requests in flight. It retries each failed event separately, instead of
 //! leaving that to the supervisor, so that events with other keys continue meanwhile.
-//!
-//! The `Schedule` decides which event is sent when, and the `Pool` has the threads that send the requests.
-//! The `Lease` is this server's right to send, which it has only while it leads the pipeline. The *window* is
-//! the range of events that the stage has taken beyond its position.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -121,7 +117,6 @@ impl Concurrent {
         self.unfinished_bytes -= bytes;
         self.last_finished = self.last_finished.max(sequence);
         if *report == Report::Handled(sequence) {
-            // `elapsed` fails if the clock was set back. The latency then counts as zero.
             let latency = request.published.elapsed().unwrap_or_default();
             self.link.progress.measure(latency, 1);
         }
@@ -131,7 +126,6 @@ impl Concurrent {
     /// sequence `end` or a later one.
     fn start_due_requests_before(&mut self, end: Sequence) {
         self.has_start_failed = false;
-        // The schedule offers one event after the other, for as long as the closure returns true.
         self.schedule.dispatch(Instant::now(), |sequence| {
             if sequence >= end {
                 return false;
@@ -216,7 +210,6 @@ impl Handler for Concurrent {
             + 2 * event.key().map_or(0, str::len)
             + EVENT_OVERHEAD_BYTES;
         if !self.reserve_for_event(bytes) {
-            // The supervisor offers this event again later.
             return Ok(Taken::Deferred);
         }
         let sequence = event.sequence;

@@ -1,8 +1,4 @@
-//! Sends one request to a stage's URL, and decides what its response means.
-//!
-//! A `Failure` says who is at fault. With `Wait` the event isn't, and it is retried without limit. With
-//! `Attempt` it may be, and it becomes a dead letter after several attempts. With `Event` it is, and no retry
-//! can help.
+//! Sends one request to a stage's target, the server at its URL, and decides what the response means.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};

@@ -1,7 +1,4 @@
 //! The headers that describe the events of a request that an HTTP stage sends.
-//!
-//! The parameter `source` is `PIPELINE/STAGE`, the stage that sends the request. The *target* is the server
-//! that receives it.
 
 use disruptor_engine::{Attributes, Event, Sequence};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
@@ -122,8 +119,8 @@ fn attribute_texts<'a>(event: &Event<'a>) -> impl Iterator<Item = (String, &'a s
     // percent-encoding, and not as a `ce-` header.
     let mut attributes: Vec<_> =
         event.attributes().filter(|(name, _)| *name != Attributes::CONTENT_TYPE).collect();
-    // Put the required attributes first (`false` sorts before `true`), because headers are omitted once
-    // their total size has reached its limit.
+    // The required attributes go first, because headers are omitted once their total size has reached its
+    // limit.
     attributes.sort_by_key(|(name, _)| !REQUIRED_ATTRIBUTES.contains(name));
     attributes.into_iter().map(|(name, text)| (format!("ce-{name}"), text))
 }

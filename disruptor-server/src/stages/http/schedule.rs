@@ -3,9 +3,9 @@
 //! Only the oldest unfinished event of each key is ready, in flight or waiting for a retry. The key's other
 //! events are queued behind that event.
 //!
-//! A failure *blames the event* if the event may be its cause, as with the status 400 or a timeout. Other
-//! failures, such as 503 or a refused connection, may mean that the target is down. The whole stage then
-//! pauses, and afterwards *probes*: it sends one request at a time, until the target is back.
+//! The event may be at fault for the status 400 or a timeout. Other failures, such as 503 or a refused
+//! connection, may mean that the target is down. The whole stage then pauses, and afterwards probes the
+//! target with one request at a time, until it is back.
 
 use std::collections::hash_map::Entry as MapEntry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -105,8 +105,7 @@ impl Schedule {
         self.in_flight
     }
 
-    /// Whether another request may be in flight. After a pause, the stage probes the target with one request
-    /// at a time.
+    /// Whether another request may be in flight.
     fn has_free_slot(&self) -> bool {
         let slots = if self.is_probing { 1 } else { self.concurrency };
         self.in_flight < slots
@@ -186,7 +185,6 @@ impl Schedule {
             }
             Err(failed) => {
                 if failed.failure.blames_event() {
-                    // The target doesn't seem to be down, so lift any limit of one request at a time.
                     self.is_probing = false;
                 } else {
                     self.pause_if_needed(sequence, &failed.failure, now);
@@ -200,7 +198,6 @@ impl Schedule {
     fn retry_or_give_up(&mut self, sequence: Sequence, failed: &FailedRequest, now: Instant) -> Report {
         let failure = &failed.failure;
         let retry = self.failing.entry(sequence).or_insert_with(|| self.policy.clone());
-        // A request that was resent after a broken connection may count as two attempts.
         let attempts = if failed.counts_twice { 2 } else { 1 };
         for _ in 0..attempts {
             // `gives_up` counts one failed attempt per call. It ignores a failure that isn't the event's
@@ -220,7 +217,6 @@ impl Schedule {
         // extended for each of them.
         if self.suggests_outage(sequence) && self.paused_until.is_none() {
             self.paused_until = Some(now + self.backoff.next_delay());
-            // After the pause, send only one request at a time.
             self.is_probing = true;
         }
         let requested_delay = failure.min_delay();

@@ -1,7 +1,4 @@
 //! Publishes events to a NATS subject, or to a JetStream stream through that subject.
-//!
-//! The kind of a `Failure` says what follows. With `Wait`, the batch is retried without limit. With
-//! `Attempt`, the event becomes a dead letter after several attempts, and with `Event` at once.
 
 mod client;
 
@@ -83,9 +80,7 @@ struct Refusal {
 const TOO_LARGE: [u32; 2] = [10054, 10097];
 
 impl Refusal {
-    /// Converts JetStream's refusal to a failure:
-    /// - `Attempt` if the message is too large. The event becomes a dead letter after several attempts.
-    /// - `Wait` for any other refusal. The stage retries without limit.
+    /// Converts JetStream's refusal to a failure. The event is at fault only if its message is too large.
     fn to_failure(&self) -> Failure {
         let reason = format!("JetStream rejected the message: {}", self.description);
         // Use `err_code`, because the status 400 can also mean a full account, or a stream that takes no more
@@ -359,8 +354,7 @@ impl Handler for Nats {
         self.payload_bytes = 0;
     }
 
-    /// Adds a message for the event to the batch, which `finish` publishes. `Taken::Passed` means that
-    /// downstream stages receive the event.
+    /// Adds a message for the event to the batch, which `finish` publishes.
     fn take(&mut self, event: &Event<'_>) -> Result<Taken, Failure> {
         // A failed batch is retried as a whole, so JetStream may have this event already.
         if self.stored_by_failed_batches.contains(&event.sequence) {
@@ -390,8 +384,7 @@ impl Handler for Nats {
             None => self.connect().map_err(|error| self.io_failure("connect to", &error))?,
         };
         self.publish(&mut client)?;
-        // `stored_by_failed_batches` lists the events that a retry must skip. Events before this batch won't
-        // be retried, so drop them from the list.
+        // Events before this batch won't be retried.
         let batch_start = self.messages[0].sequence;
         self.stored_by_failed_batches = self.stored_by_failed_batches.split_off(&batch_start);
         // Keep the connection only after a success. After a failure, the next attempt resolves the host name
