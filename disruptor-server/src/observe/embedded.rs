@@ -1,8 +1,4 @@
 //! The engines and `disruptor!` pipelines of the program that embeds the server.
-//!
-//! An *engine* runs agents, and a *monitor* is a handle that observes a `disruptor!` pipeline. Both are
-//! *sources*: the server takes a `Sample` of each for its status, metrics and alerts. A *reading* is the
-//! numbers of one stage that the alert rules judge.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -30,7 +26,8 @@ trait Agents: Source {
     fn restart(&self, agent: &str) -> Result<(), ControlError>;
 }
 
-/// The embedded sources, in the order in which they were added.
+/// The sources that the embedding program runs itself, in the order in which they were added: its engines,
+/// and the monitors of its declared pipelines.
 #[derive(Clone, Default)]
 pub(crate) struct Embedded {
     engines: Vec<(String, Arc<dyn Agents>)>,
@@ -130,7 +127,6 @@ impl<M: MessageType> Agents for Engine<M> {
 impl<M: MessageType> Source for Engine<M> {
     /// Returns the engine's current state, in the form of a pipeline that has one stage for each agent.
     fn sample(&self, name: &str) -> Sample {
-        // For each agent: its status, its reading, and the names of its upstream agents (`after`).
         let agents = self.readings();
         let mut sample = Sample::default();
         let has_stopped_cleanly = |(agent, reading, _): &(AgentStatus, Reading, _)| {
@@ -141,7 +137,7 @@ impl<M: MessageType> Source for Engine<M> {
         let events = self.published().unsigned_abs();
         sample.status = pipeline_status(name, SourceKind::Agents, events, problem, has_ended);
         sample.limits = self.alert_limits();
-        // The metrics show the counts by outcome only for a durable engine, which is one with a stream.
+        // The metrics show the counts by outcome only for a durable engine.
         sample.has_counts = self.stream().is_some();
         for (agent, reading, after) in agents {
             let Counts { passed, filtered, rejected, dead, expired, uncounted, .. } = agent.counts;
@@ -166,8 +162,7 @@ impl<M: MessageType> Source for Engine<M> {
 }
 
 impl Source for Monitor {
-    /// Returns the current state of the monitored pipeline. Each stage gets a status, which clients see, and
-    /// a reading, from which alerts are raised.
+    /// Returns the current state of the monitored pipeline.
     fn sample(&self, name: &str) -> Sample {
         let snapshot = self.snapshot();
         let topology_rows = self.topology().stages;

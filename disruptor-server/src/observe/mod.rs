@@ -1,8 +1,5 @@
 //! Monitoring. Every view of the server's health is derived from the same samples and the same alerts.
 //!
-//! A *source* is something that is monitored: a served pipeline, or an *embedded* source, which belongs to
-//! the program that embeds the server. A *sample* is the state of one source at one moment.
-//!
 //! | module | purpose |
 //! |---|---|
 //! | `source` | the trait for what is observed, and served pipelines as sources |
@@ -107,7 +104,6 @@ impl Observer {
             pipelines,
             cluster,
             embedded: Mutex::new(embedded),
-            // If the history file can't be read, start with an empty history.
             history: LazyLock::new(Box::new(move || Mutex::new(History::open(&path).unwrap_or_default()))),
             detector: Detector::default(),
             has_been_ready: AtomicBool::new(false),
@@ -133,9 +129,8 @@ impl Observer {
         lock(&self.embedded).clone()
     }
 
-    /// Registers `monitor`, a handle that observes a `disruptor!` pipeline of the embedding program. It
-    /// replaces any monitor with the same name. Fails, and changes nothing, if `name` is invalid or is
-    /// already an engine's name.
+    /// Registers the monitor of a declared pipeline, in place of any with the same name. Fails, and changes
+    /// nothing, if `name` is invalid or is already an engine's name.
     pub(crate) fn replace_monitor(&self, name: String, monitor: Monitor) -> Result<(), ConfigError> {
         let mut embedded = lock(&self.embedded);
         let mut changed = embedded.clone();
@@ -198,7 +193,6 @@ impl Observer {
         let observed = self.observe();
         let now = SystemTime::now();
         let mut alerts = rules.update(&observed, Instant::now(), now);
-        // Health probes and metric scrapes read these alerts, which use the default limits.
         lock(&self.last_alerts).clone_from(&alerts);
         if *overrides != AlertOverrides::default() {
             alerts = rules.alerts_for_client(&observed, overrides, now);
@@ -249,8 +243,7 @@ impl Observer {
         }
     }
 
-    /// Returns for each pipeline a summary of the dead letters that nobody has resent or dismissed yet. If
-    /// reading them fails, the result has the error instead.
+    /// Returns a summary of each pipeline's open dead letters, or the error from reading them.
     fn observe_letters(&self) -> ObservedLetters {
         let mut observed = ObservedLetters::default();
         for hosted in self.pipelines.list() {

@@ -1,7 +1,7 @@
 //! Reads every pipeline's files slowly in the background, and keeps count of damage and repairs.
 //!
-//! The pipelines take turns. A *pass* reads all files of one pipeline, and compares its events with another
-//! replica. The cluster's list of pipelines is a stream too, and is treated as a pipeline named `CLUSTER`.
+//! The pipelines take turns. The cluster's list of pipelines is a stream too, and is treated as a pipeline
+//! named `CLUSTER`.
 //!
 //! A replica that is found damaged repairs itself. This module only looks, and retries opening the pipelines
 //! that a failing disk has kept closed.
@@ -99,7 +99,6 @@ impl Record {
     /// Records the damage and the repairs that a stream and its replica report, and logs those that are new.
     fn add_found(&mut self, name: &str, found: Found) {
         let replica = found.replica.unwrap_or_default();
-        // Only one damage is shown: the stream's, or else the replica's, or else what a pass has found.
         let damage = found.damage.or(replica.damage).or(self.other_damage.clone());
         self.set_damage(name, damage);
         for repair in found.repairs {
@@ -130,8 +129,7 @@ impl Record {
         if added > 0
             && let Some(repair) = last
         {
-            // A pipeline's replica has already logged its repair. So log only for `CLUSTER`, the stream that
-            // stores the cluster's list of pipelines.
+            // A pipeline's replica has already logged its repair.
             if name == CLUSTER {
                 log(format_args!("{}: {repair}", subject(name)));
             }
@@ -142,7 +140,6 @@ impl Record {
     /// Records the result of a pass that has read the whole stream, and decides when the next one is due.
     /// `other_files` is the result for the files beside the stream, such as the definition and Raft's files.
     fn add_pass(&mut self, pass: Pass, other_files: OtherFiles) {
-        // `failed_passes` counts consecutive failures, so any result but `Unreadable` resets it.
         if !matches!(other_files, OtherFiles::Unreadable(_)) {
             self.failed_passes = 0;
         }
@@ -185,7 +182,6 @@ impl Record {
         }
         match self.interval_start {
             Some(start) => start.elapsed() >= interval,
-            // There was no pass yet, or an early one is needed.
             None => true,
         }
     }
@@ -252,7 +248,8 @@ struct Found {
     replica: Option<Details>,
 }
 
-/// When a pass began, and what its comparison with another replica has found.
+/// One reading of all files of a pipeline: when it began, and what its comparison with another replica has
+/// found.
 struct Pass {
     began: Instant,
     began_at: SystemTime,
@@ -295,7 +292,6 @@ fn add_reports_of_cluster(found: &mut BTreeMap<String, Found>, cluster: &Cluster
         let details = cluster.replicas.details(&name);
         found.entry(name).or_default().replica = details;
     }
-    // The cluster stores its list of pipelines in a replicated stream too, whose entry is named `CLUSTER`.
     if let Some(details) = cluster.raft.list_details() {
         found.insert(CLUSTER.to_owned(), Found { replica: Some(details), ..Found::default() });
     }
@@ -359,8 +355,6 @@ impl Observer {
             if let Err(Stopped) = self.run_due_passes(options, stopped) {
                 return;
             }
-            // `options.interval` is the time between two passes over one pipeline. Sleep at most
-            // `POLL_INTERVAL`, so that a new or damaged pipeline gets its pass sooner.
             delay = options.interval.0.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL);
         }
     }
@@ -376,14 +370,12 @@ impl Observer {
         Ok(())
     }
 
-    /// Runs one pass, which reads all files of the pipeline `name`, and adds the result to the pipeline's
-    /// record. `name` can also be `CLUSTER`, for the stream that stores the cluster's list of pipelines.
+    /// Runs one pass over the pipeline `name`, and adds the result to the pipeline's record.
     fn run_pass(&self, name: &str, stopped: &Receiver<()>) -> Result<(), Stopped> {
         let pass = Pass::begin();
         let Some(mut scrub) = self.start_scrub(name) else { return Ok(()) };
         let Some(pass) = self.read_whole_stream(name, pass, &mut scrub, stopped)? else { return Ok(()) };
-        // The stream is checked. What remains are the pipeline's own files, such as its definition, and the
-        // files of its Raft replica. `start_scrub` has already asked the replica to check its files.
+        // `start_scrub` has already asked the replica to check its files.
         let mut other_files = self.check_own_files(name);
         if matches!(other_files, OtherFiles::Intact) {
             other_files = self.wait_for_replica_check(name, pass.began, stopped)?;
@@ -483,8 +475,6 @@ impl Observer {
     /// with which the caller checks the stream itself, or `None` if the stream isn't open.
     fn start_scrub(&self, name: &str) -> Option<Scrub> {
         if name == CLUSTER {
-            // `CLUSTER` stands for the cluster's list of pipelines, which is a replicated stream too.
-            // `scrub_list` both requests the replica's check and returns the `Scrub`.
             return self.cluster.as_ref()?.raft.scrub_list();
         }
         if let Some(cluster) = &self.cluster {
@@ -555,7 +545,6 @@ impl Observer {
     /// Checks the files of a pipeline that aren't part of its stream: its definition, and its inputs'
     /// positions. A damaged definition is rewritten, which counts as a repair.
     fn check_own_files(&self, name: &str) -> OtherFiles {
-        // `CLUSTER` stands for the cluster's list of pipelines, which has neither a definition nor inputs.
         if name == CLUSTER {
             return OtherFiles::Intact;
         }

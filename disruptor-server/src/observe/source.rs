@@ -12,7 +12,7 @@ use disruptor_engine::supervise::{LatencyHistogram, Status};
 use crate::pipelines::Hosted;
 use crate::services::log_latencies;
 
-/// Something that takes events and has stages.
+/// Something that takes events and has stages: a served pipeline, a declared pipeline or an engine.
 pub(crate) trait Source: Send + Sync {
     /// Returns the source's current state under this name. This method must not block on a disk or a stage.
     fn sample(&self, name: &str) -> Sample;

@@ -1,9 +1,5 @@
 //! The background thread that evaluates the alerts, records the history and measures disk use, and the one
 //! that scrubs.
-//!
-//! A *source* is anything that the server monitors: a served pipeline, a declared pipeline or an engine with
-//! agents. The *history* holds the sources' metrics of the last day, and gets a *point* every 10 s. A
-//! pipeline has an *outage* while it takes no events.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -73,7 +69,6 @@ impl MonitoringThreads {
 
 impl Drop for MonitoringThreads {
     fn drop(&mut self) {
-        // Dropping the senders tells the threads to return.
         self.stops.clear();
         for thread in self.threads.drain(..) {
             // A thread that panicked has already printed its message.
@@ -163,7 +158,6 @@ impl Observer {
         } else if now >= timetable.next_alerts {
             self.update_alerts(timetable);
         } else {
-            // Neither job is due. A clustered server wakes between the jobs, to check for outages.
             self.check_for_outages(now, timetable);
         }
         if now - timetable.saved_at >= SAVE_INTERVAL {
@@ -180,18 +174,15 @@ impl Observer {
         timetable.next_point = Instant::now() + History::until_next_point(SystemTime::now());
 
         self.measure_disk();
-        // How near the process is to the limits of the OS.
         *lock(&self.limits) = LimitUse::measure();
         self.replicate_old_settlements();
     }
 
     /// Adjusts the disk's reserve, evaluates the alerts, and schedules the next evaluation.
     fn update_alerts(&self, timetable: &mut Timetable) {
-        // The reserve is a filler file. On a nearly full disk, removing it lets stages store their positions.
         crate::pipelines::adjust_reserve(self.pipelines.directory());
         let begun = Instant::now();
         self.refresh_last_alerts();
-        // After a slow evaluation, rest for `IDLE_RATIO` times its duration, to save processor time.
         timetable.next_alerts = Instant::now() + ALERT_INTERVAL.max(begun.elapsed() * IDLE_RATIO);
     }
 
@@ -219,7 +210,6 @@ impl Observer {
         if self.pipelines.is_opening() {
             return;
         }
-        // Sample every source (`|_| true`), without marking any as unavailable because of an outage.
         let samples = self.samples(&Outages::default(), |_| true);
         lock(&self.history).record(SystemTime::now(), elapsed, &samples);
     }
@@ -233,7 +223,6 @@ impl Observer {
         let idle_sources_measured_at = match previous.began {
             // The idle sources keep their sizes, so keep the time at which those sizes were measured.
             Some(began) => began.last_with_idle,
-            // There are no sizes to reuse, so this measurement includes the idle sources.
             None => now,
         };
         let measured = DiskUse {
@@ -277,9 +266,7 @@ impl Observer {
         }
     }
 
-    /// Copies the settlements that releases up to 63fbeac kept in a local file into each stream's notes,
-    /// which are replicated to the other servers. A settlement records that a dead letter was resent or
-    /// dismissed.
+    /// Copies the settlements that releases up to 63fbeac kept in a local file into each stream's notes.
     fn replicate_old_settlements(&self) {
         let Some(cluster) = &self.cluster else { return };
         for (name, status) in cluster.replicas.statuses() {

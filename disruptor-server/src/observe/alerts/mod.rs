@@ -2,10 +2,6 @@
 //!
 //! A rule is a function in `rules`, `stages`, `groups` or `services` that returns a `Finding`.
 //! `Alerts::find` calls the rules about the server, and `Alerts::find_in_pipeline` those about one pipeline.
-//!
-//! A `Finding` is an alert whose start time may still be unknown. A `Sample` is one pipeline's state in an
-//! observation. A `Tracker` keeps the last minute of a stage's or group's readings, such as its position and
-//! lag, so that a rule can tell whether it makes progress.
 
 mod finding;
 mod groups;
@@ -107,7 +103,6 @@ impl Losses {
     fn update(self, total: u64, now: Instant) -> Self {
         // A counter that decreases has been reset, so its whole value is new.
         let added = total.checked_sub(self.total).unwrap_or(total);
-        // `recent` adds up the losses, and goes back to 0 once `LOSS_WINDOW` has passed without a loss.
         let is_last_loss_recent = self.last.is_some_and(|last| now - last < LOSS_WINDOW);
         let carried_over = if is_last_loss_recent { self.recent } else { 0 };
         let last = if added > 0 { Some(now) } else { self.last };
@@ -159,8 +154,8 @@ impl Alerts {
         }
         for stage in &status.stages {
             count(AlertKind::Expired, &stage.name, stage.counts.expired);
-            // A pipeline that the server runs itself (`is_served`) stores its dead letters, and another rule
-            // reports them. For any other pipeline, the server has only the counter `stage.failed`.
+            // A served pipeline stores its dead letters, and another rule reports them. For any other
+            // pipeline, the server has only the counter `stage.failed`.
             if !status.source.is_served() {
                 count(AlertKind::DeadLetters, &stage.name, stage.failed);
             }
@@ -172,13 +167,11 @@ impl Alerts {
         }
     }
 
-    /// Records a `Reading` for each of a pipeline's groups and stages, in its `Tracker`. The trackers detect
-    /// slow or stalled progress.
+    /// Records a `Reading` for each of a pipeline's groups and stages, in its `Tracker`.
     fn track(&mut self, sample: &Sample, earlier: &mut HashMap<Subject, Tracker>, now: Instant) {
         let status = &sample.status;
         let mut record = |name: &str, reading: Reading| {
             let subject = Subject::new(&status.name, name);
-            // Reuse the tracker from the previous observation, if `earlier` has one.
             let mut tracker = earlier.remove(&subject).unwrap_or_else(|| Tracker::new(reading, now));
             tracker.record(reading, now);
             self.trackers.insert(subject, tracker);
@@ -275,7 +268,6 @@ impl Alerts {
     ) {
         let pipeline = &sample.status;
         for group in &pipeline.groups {
-            // In alerts, a group appears as the stage `group:NAME`.
             let stage = group.stage_name();
             let limits = with_overrides(groups::limits(group), overrides);
             let expired = self.recent_losses(AlertKind::Expired, &pipeline.name, &stage);

@@ -1,8 +1,4 @@
 //! The alerts about the server, its cluster, and whole pipelines.
-//!
-//! Each function is a *rule*: it turns something that was observed into a `Finding`, from which an alert is
-//! made. `Finding::of` sets the pipeline that the finding is about. `with_key` tells several findings of one
-//! kind apart, so that each keeps its own start time.
 
 use std::path::Path;
 use std::time::SystemTime;
@@ -67,9 +63,6 @@ pub(super) fn memory(purpose: Use) -> Finding {
 }
 
 /// Reports why the pipeline `name` takes no events. Returns `None` for the outage of a service.
-///
-/// While the server can't retrieve the names of the replicated pipelines, `name` is the placeholder `CLUSTER`
-/// for all of them. The alert then names no pipeline.
 pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Finding> {
     let critical =
         |kind, text: &str, help: &str| Finding::new(Critical, kind, format!("{text}: {reason}"), help);
@@ -154,7 +147,6 @@ pub(super) fn service(status: &PipelineStatus) -> Option<Finding> {
 
 /// Reports a pipeline that is stopped or accepts no events.
 pub(super) fn state(status: &PipelineStatus) -> Option<Finding> {
-    // `is_served` is true if the server runs the pipeline, and false if the embedding program does.
     let finding = match (status.state, status.source.is_served()) {
         (PipelineState::Stopped, true) => Finding::new(
             Warning,
@@ -284,8 +276,7 @@ pub(super) fn dead_letters(letters: &OpenLetters) -> Finding {
     Finding::new(Warning, AlertKind::DeadLetters, text, help).with_events(*count).with_since(Some(*since))
 }
 
-/// Warns that a pipeline's dead letters can't be read, so the server can't tell whether any are *open*, which
-/// means not yet settled.
+/// Warns that a pipeline's dead letters can't be read, so the server can't tell whether any are open.
 pub(super) fn unreadable_letters(reason: &str) -> Finding {
     let text = format!("The dead letters can't be read: {reason}");
     let help = "Some of them may be open. Check the disk, and the files of the pipeline.";

@@ -1,8 +1,5 @@
 //! The alerts about stages and agents. The engine's rules detect the problems, and this module writes the
 //! messages.
-//!
-//! A stage is *served* if the server runs its pipeline, and *embedded* if the program that embeds the server
-//! runs it, as an agent or with `disruptor!`. A stage's *target* is where it sends events.
 
 use std::time::SystemTime;
 
@@ -36,8 +33,8 @@ impl Stage<'_> {
     /// Writes the alert for a limit that the stage exceeds.
     fn violation_finding(&self, violation: &Violation, now: SystemTime) -> Finding {
         let StageStatus { name, position, waiting, .. } = self.status;
-        // The alert normally names the `current` event. But a stage that the server runs itself (`is_served`)
-        // may be retrying a whole batch, so its alert names the batch's start, `position`.
+        // A served stage may be retrying a whole batch, so its alert names the batch's start instead of the
+        // current event.
         let event = match self.details.reading.current {
             Some(current) if !self.source.is_served() => current,
             _ => *position,
@@ -49,11 +46,9 @@ impl Stage<'_> {
                 format!("{name} has halted: {}", self.halt_reason().unwrap_or_default()),
                 "No events are skipped while it is halted.".to_owned(),
             ),
-            // One call of the stage's handler takes too long.
             AlertReason::Stuck => {
                 alert(AlertKind::Stuck, format!("{name} is still busy with event {event}"), self.stuck_help())
             }
-            // `Stalled` means that events wait while the stage makes no progress.
             AlertReason::Stalled if self.status.last_error.is_some() => alert(
                 AlertKind::NoProgress,
                 format!("{name} can't get past event {event}{}", self.error_suffix()),
@@ -86,11 +81,8 @@ impl Stage<'_> {
 
     /// Writes the alert for a stage that is behind.
     fn backlog_finding(&self) -> Finding {
-        // `lag` counts the committed events that this stage hasn't handled. `waiting` counts only those that
-        // have passed the upstream stages, and so wait for this stage.
         let StageStatus { name, waiting, lag, .. } = self.status;
-        // `speed` is the events handled per second, and `growth` the backlog's change per second. There is a
-        // trend only if the stage makes progress, and has had a large backlog for half a minute.
+        // There is a trend only if the stage makes progress, and has had a large backlog for half a minute.
         let (text, help) = match self.tracker.trend() {
             Some(Trend { speed, growth }) if growth <= 0.0 => (
                 format!(
@@ -103,7 +95,6 @@ impl Stage<'_> {
                 format!("{waiting} events wait for {name}, and the backlog grows by {growth:.0}/s"),
                 self.slow_help(),
             ),
-            // Some events haven't passed the upstream stages yet.
             None if waiting < lag => {
                 (format!("{name} is {lag} events behind"), "Check its upstream stages first.".to_owned())
             }
@@ -114,8 +105,7 @@ impl Stage<'_> {
 
     /// Returns an alert if the stage is paused or stopped, or has recent dead letters.
     fn pause_stop_or_dead_letters(&self) -> Option<Finding> {
-        // Other rules cover the stages that the server runs itself. This one is for the stages of a program
-        // that embeds the server.
+        // Other rules cover the stages of served pipelines.
         if self.source.is_served() {
             return None;
         }
@@ -163,7 +153,6 @@ impl Stage<'_> {
                 "Check whether {target} is slow. A shorter `timeout` aborts slow requests sooner."
             );
         }
-        // The program that embeds the server runs this stage.
         if !self.source.is_served() {
             let help = "Check what the stage's thread is blocked on. The thread is named after the stage.";
             return help.to_owned();

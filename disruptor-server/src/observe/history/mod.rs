@@ -1,10 +1,6 @@
 //! The history of the pipelines over the last day. Each stage has a small number of points, which are kept in
 //! memory and in a file.
 //!
-//! A *sample* is a pipeline's status at one moment. A *point* holds the metrics of one *step*, an interval of
-//! time that is numbered from 1970 on. The hourly series covers the last hour in steps of 10 s, and the daily
-//! series covers the last day in steps of 2 minutes.
-//!
 //! | module | purpose |
 //! |---|---|
 //! | `series` | points in equal steps of time |
@@ -55,7 +51,8 @@ struct Tracks {
     stages: BTreeMap<String, Track>,
 }
 
-/// The points of one stage, or of publishing.
+/// The points of one stage, or of publishing, in two series: a fine one for the last hour, and a coarse one
+/// for the last day.
 #[derive(Debug, Default)]
 struct Track {
     hour: Series,
@@ -85,7 +82,7 @@ struct Sampling {
 }
 
 impl Track {
-    /// Stores `point`, the metrics of the time interval with the number `step`. `None` means no data.
+    /// Stores the point of a step. `None` means no data.
     fn put(&mut self, step: u64, point: Option<Point>) {
         self.hour.put(step, point, HOUR_POINTS);
         // Each point of `day` merges `MERGED_POINTS` (12) points of `hour`. For example, step 2 of `day`
@@ -111,12 +108,9 @@ impl Track {
         let last = match self.last_counters.replace(counters) {
             Some(last) => last,
             None if sampling.needs_baseline => {
-                // This is the first sample, and the counters' earlier values are unknown. So the step gets no
-                // data.
                 self.put(sampling.step, None);
                 return;
             }
-            // This is the first sample, and the counters are known to have started at zero.
             None => Counters::default(),
         };
         let new_events = counters.events.saturating_sub(last.events);
@@ -130,8 +124,7 @@ impl Track {
     fn record_group(&mut self, sampling: Sampling, group: &GroupStatus) {
         let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
         let counters = Counters { events: group.acknowledged, failures: group.dead };
-        // A group's counts survive restarts and failovers, so they needn't have started at zero. Its first
-        // sample therefore gives no point, and is only the baseline for the next one.
+        // A group's counts survive restarts and failovers, so they needn't have started at zero.
         self.record(Sampling { needs_baseline: true, ..sampling }, counters, point);
     }
 
@@ -146,7 +139,6 @@ impl Track {
         if let Some(all_latencies) = latencies
             && all_latencies.count() > 0
         {
-            // The point covers only the latencies since the last sample.
             let at_last_sample = self.last_latencies.take().unwrap_or_default();
             self.last_latencies = Some(all_latencies.clone());
             let new_latencies = all_latencies.since(&at_last_sample);
@@ -160,8 +152,7 @@ impl Track {
 }
 
 impl Tracks {
-    /// Adds a point to each of the pipeline's tracks. There is one track for the published events, one for
-    /// each consumer group, and one for each stage. Drops the tracks of groups and stages that no longer
+    /// Adds a point to each of the pipeline's tracks. Drops the tracks of groups and stages that no longer
     /// exist.
     fn record(&mut self, sampling: Sampling, sample: &Sample) {
         let status = &sample.status;
@@ -213,10 +204,8 @@ impl History {
         self.pipelines.retain(|name, _| names.contains(name));
         // A closed pipeline has no counters to read. It keeps its earlier points, and gets no new one.
         for sample in samples.iter().filter(|sample| !sample.is_closed) {
-            // A rate needs a counter's previous value, which is missing for a pipeline's first sample.
-            // Usually the server has just added that pipeline, so zero is right. But the counters may include
-            // much older events at the first call, or if the embedding program runs the pipeline. The first
-            // sample then gives no point, and is only the baseline for the next one.
+            // A pipeline that the server has just added has counted from zero. But at the first call, or in
+            // an embedded pipeline, the counters may include much older events.
             let may_have_older_events = is_first_call || !sample.status.source.is_served();
             let sampling = Sampling { step, seconds, needs_baseline: may_have_older_events };
             let tracks = self.pipelines.entry(sample.status.name.clone()).or_default();

@@ -1,7 +1,4 @@
 //! Converts the points to the response format, which has one series per metric and is ready for charting.
-//!
-//! A *point* holds the metrics of one interval. A *track* has the points of one stage, or of publishing, in
-//! two series: a fine one for the last hour, and a coarse one for the last day.
 
 use disruptor_api::{PipelineHistory, PipelineSummary, ServerHistory, Span, StageHistory, build};
 
@@ -34,8 +31,8 @@ impl Frame {
         // The oldest points are left out if they don't fill a step.
         let steps = stored_in_span / stored_per_step;
 
-        // Find the numbers of the last and first stored points. `history.last_step` is the number of the
-        // hourly series' last point. For `Span::Day`, one point stands for `MERGED_POINTS` of those.
+        // `history.last_step` counts the points of the hourly series, of which a daily point merges
+        // `MERGED_POINTS`.
         let last_stored =
             if span == Span::Day { history.last_step / MERGED_POINTS } else { history.last_step };
         let first_stored = (last_stored + 1).saturating_sub(steps * stored_per_step);

@@ -1,13 +1,10 @@
 //! Points at regular intervals. They are run-length encoded, so idle pipelines take almost no memory.
-//!
-//! A *step* is one such interval of time. Steps are numbered from 1970 on, and a *point* holds the metrics of
-//! one step.
 
 use std::collections::VecDeque;
 use std::iter::repeat_n;
 use std::ops::RangeInclusive;
 
-/// The metrics for one time step.
+/// The metrics for one step: an interval of time. Steps are numbered from 1970 on.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Point {
     /// Events per second.
@@ -92,7 +89,6 @@ impl Series {
             let replaced_points = self.end + 1 - step;
             self.cut_end(replaced_points);
         } else if self.length > 0 {
-            // The steps between the last point and this one have no data.
             let gap = Run { point: None, length: step - self.end - 1 };
             self.append(gap);
         }

@@ -1,9 +1,5 @@
 //! The history file, which has one line of JSON per stage. The history is used only for charts, so a damaged
 //! line is skipped.
-//!
-//! The history is the metrics of the last hour and the last day. A *series* has one *point* of metrics for
-//! each *step*, which is a numbered interval of time. A *run* is a number of consecutive steps that have the
-//! same point, or that have no data.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -32,7 +28,7 @@ struct StoredSeries {
 }
 
 impl StoredSeries {
-    /// Converts a series to its stored form. Each run becomes its length, and then its point if it has one.
+    /// Converts a series to its stored form.
     fn from_series(series: &Series) -> Self {
         let to_numbers = |run: &Run| {
             let mut numbers = vec![run.length as f32];
@@ -44,11 +40,10 @@ impl StoredSeries {
         Self { end: series.end(), runs: series.runs().map(to_numbers).collect() }
     }
 
-    /// Converts the stored runs back to a series. A *run* is a point that repeats `length` times. If the
-    /// lengths add up to more than `max_points`, the runs are damaged, and the result is empty.
+    /// Converts the stored runs back to a series. If the lengths add up to more than `max_points`, the runs
+    /// are damaged, and the result is empty.
     fn to_series(&self, max_points: u64) -> Series {
         let to_run = |numbers: &Vec<f32>| {
-            // A run without data has only its length.
             let point = match numbers[..] {
                 [_length, rate, backlog, p50, p99, failed] => Some(Point { rate, backlog, p50, p99, failed }),
                 _ => None,
@@ -76,8 +71,7 @@ impl History {
                 day: line.day.to_series(DAY_POINTS),
                 ..Track::default()
             };
-            // `last_step` numbers the time interval of the latest sample. The file doesn't store it, so take
-            // the latest end of any `hour` series.
+            // The file doesn't store `last_step`.
             history.last_step = history.last_step.max(track.hour.end());
             let tracks = history.pipelines.entry(line.pipeline).or_default();
             if let Some(stage) = line.stage {

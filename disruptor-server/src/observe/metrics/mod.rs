@@ -1,8 +1,4 @@
 //! The metrics, in the text format 0.0.4 of Prometheus.
-//!
-//! A *source* is anything that the server monitors: a served pipeline, a declared pipeline or an engine with
-//! agents. A *sample* is a source's state at one moment. The tables, such as `PIPELINES`, list metrics: each
-//! row has a name, a help text, and a function that reads the value.
 
 mod services;
 mod tables;
@@ -75,7 +71,6 @@ impl Observer {
     fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let replicas = self.wanted_replicas(is_wanted);
         let alerts = self.wanted_alerts(is_wanted, http.is_some());
-        // `outages` lists the pipelines that accept no events. Their samples show them as unavailable.
         let samples = self.samples(&self.outages(), is_wanted);
         let disk = lock(&self.disk).clone();
         let mut scrubs = self.scrubs.records();
@@ -110,7 +105,6 @@ impl Observer {
         let mut alerts = self.last_alerts();
         alerts.retain(|alert| match alert.pipeline.as_deref() {
             Some(pipeline) => is_wanted(pipeline),
-            // An alert without a pipeline is about the server.
             None => includes_server,
         });
         alerts
@@ -377,7 +371,8 @@ fn write_metric<V: EncodeGaugeValue>(
     Ok(())
 }
 
-/// Writes each metric of a table, with a value for each of the `subjects`.
+/// Writes each metric of a table, with a value for each of the `subjects`. A row has a name, a help text, and
+/// a function that reads the value.
 fn write_table<'a, T: 'a, V: EncodeGaugeValue>(
     out: &mut DescriptorEncoder<'_>,
     table: impl IntoIterator<Item = Metric<T, V>>,
