@@ -1,7 +1,7 @@
 //! Starts and stops a pipeline's stages and inputs, and remembers whether an operator has stopped the stages.
 //!
 //! The lock `switch` is held from reading or saving the note until the stages are started or stopped, so that
-//! the note matches their state. A pipeline has a `link` to a service if it is that service's log or outputs.
+//! the note matches their state.
 
 use std::time::Duration;
 
@@ -35,8 +35,7 @@ impl Pipeline {
     pub(crate) fn resume(&self) {
         let _switch = lock(&self.switch);
         if let Some(link) = &self.link {
-            // The pipeline belongs to a service. If it is the service's log, `lead` lets the service accept
-            // calls.
+            // If the pipeline is the service's log, this lets the service accept calls.
             link.lead();
         }
         self.inputs.start(&self.stream);
@@ -62,7 +61,7 @@ impl Pipeline {
         // periodically, so a later call retries.
         let Ok(_switch) = self.switch.try_lock() else { return };
         match self.has_operator_stopped() {
-            // `stop` ends the retries. Its result, the list of busy stages, isn't needed.
+            // `stop` ends the retries.
             Ok(true) => drop(self.stages.stop(Duration::ZERO)),
             Ok(false) => self.stages.retry_starts(&self.stream),
             // The operator's choice can't be read, so the stages stay failed until the next call. Their
@@ -113,8 +112,7 @@ impl Pipeline {
         self.has_operator_stopped().unwrap_or(true)
     }
 
-    /// Returns whether an operator has stopped the stages. That choice is saved in a *note*, a small named
-    /// value in the stream.
+    /// Returns whether an operator has stopped the stages, as the note says.
     fn has_operator_stopped(&self) -> Result<bool, Error> {
         match self.stream.note(STAGES_NOTE) {
             Ok(note) => Ok(note.as_deref() == Some(STOPPED)),
@@ -131,7 +129,7 @@ impl Pipeline {
     }
 
     /// Stops the inputs permanently, before the stream is closed or another server takes it over. If the
-    /// pipeline has a `link` to a service, this stops the service too.
+    /// pipeline is a service's log or outputs, this stops the service too.
     pub(crate) fn stop_inputs(&self) {
         if let Some(link) = &self.link {
             link.release();

@@ -1,8 +1,5 @@
 //! Runs the examples in a pipeline's definition. Stages that would send or write events just pass them on
 //! instead.
-//!
-//! An example has the events to publish (`given`). For some stages, it lists the events that the stage must
-//! pass on (`passes`), or the reasons for which it must reject events (`rejects`).
 
 use std::fmt::Display;
 use std::path::Path;
@@ -112,7 +109,6 @@ fn wait_for_stages(pipeline: &Pipeline) -> Result<(), Problem> {
 fn compare_passes(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Problem> {
     let mut differences = Vec::new();
     for (stage, expected) in &example.passes {
-        // This reader returns only the events that the stage has passed on, with the maps applied.
         let mut reader = pipeline.reader(Some(stage), Start::First).map_err(failed)?;
         let mut found = Vec::new();
         while let Some(event) = reader.try_next().map_err(failed)? {

@@ -1,8 +1,4 @@
 //! Parses the order of the stages from the flow, and validates it with the same rules as `disruptor!`.
-//!
-//! The *flow* is the text in a pipeline's definition that orders its stages, such as `< journal -> a -> b >`.
-//! Each `< … >` is a *chain*. A *custom* stage is one that the program has added in Rust, and needs no
-//! definition.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +17,7 @@ pub(super) const JOURNAL: &str = "journal";
 /// The stage that replicates events to other servers. Every replicated pipeline has it.
 pub(super) const REPLICATE: &str = disruptor_cluster::replication::REPLICATE;
 
-/// The stages in their order.
+/// The stages in their order, which a definition gives as a text such as `< journal -> a -> b >`.
 #[derive(Clone, Debug)]
 pub(super) struct Flow {
     pub(super) graph: Graph,
@@ -39,8 +35,7 @@ impl Flow {
             .map_err(|problems| problems.into_iter().map(|problem| problem.code(Code::InvalidFlow)).collect())
     }
 
-    /// Parses and checks the flow, which is the text that orders the stages, and adds the built-in stages
-    /// that it omits.
+    /// Parses and checks the flow, and adds the built-in stages that it omits.
     fn parse_and_check(
         definition: &Definition,
         custom_stages: &Registry,
@@ -291,7 +286,6 @@ fn copy_behind_journal(graph: &Graph) -> Graph {
         copy.add_edge(copy_of(from), copy_of(to));
     }
 
-    // Each stage without an upstream stage must wait for the journal.
     for stage in graph.stages() {
         let has_upstream = graph.edges().any(|(_, _, to)| to == stage);
         if !has_upstream && copy_of(stage) != journal {
@@ -324,9 +318,7 @@ fn declare_maps_as_writers(graph: &mut Graph, filters_and_maps: &BTreeMap<String
 fn stage_of(concern: &Concern, graph: &Graph) -> Option<StageId> {
     match concern {
         Concern::Stage(stage) => Some(*stage),
-        // The stage that the arrow points to.
         Concern::Edge(id) => graph.edges().find(|(edge, _, _)| edge == id).map(|(_, _, to)| to),
-        // The stage that makes this read or write of the event.
         Concern::Access(id) => {
             graph.stages().find(|stage| graph.accesses(*stage).any(|(access, _)| access == *id))
         }
@@ -334,8 +326,7 @@ fn stage_of(concern: &Concern, graph: &Graph) -> Option<StageId> {
     }
 }
 
-/// Converts a `finding`, which is an error in the flow, to a problem that points into the flow's `text`. The
-/// finding's `concerns` are the faulty parts of the flow.
+/// Converts an error in the flow to a problem that points into the flow's `text`.
 fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     let stage_name = |concern: &Concern| stage_of(concern, graph).map(|stage| graph.name(stage));
     let offset = match finding.concerns.first() {

@@ -2,8 +2,6 @@
 //!
 //! A pipeline is deleted once its directory is renamed, which needs no file descriptor. Removing the files may
 //! fail for a while after that, for example at the limit of open files.
-//!
-//! `DEFINITION` is the file in a pipeline's directory that holds the pipeline's definition.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,7 +1,4 @@
 //! Starts and stops the threads of a pipeline's stages, and reports their status.
-//!
-//! A stage's *run* lasts from its start until its supervisor is dropped. A `Stopper` tells a run to stop, and
-//! remembers that request.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -52,7 +49,7 @@ struct Stage {
     last_run: Arc<Mutex<Run>>,
 }
 
-/// The last run of a stage.
+/// The last run of a stage, which lasts from the stage's start until its supervisor is dropped.
 #[derive(Debug)]
 struct Run {
     /// `None` if the stage was never started.
@@ -121,7 +118,6 @@ impl Stage {
         let stopper = consumer.stopper();
         let progress = Arc::new(Progress::new(&self.name));
         let backlog_end = stream.committed();
-        // If the process crashes, the guard records which event the stage was handling.
         let guard = self.crashes.guard(&self.name, backlog_end);
         let recipe = self.recipe.clone();
         let view = self.view.clone();
@@ -274,7 +270,6 @@ impl Stages {
     pub(super) fn status(&self, stream: &Stream) -> Vec<StageStatus> {
         let statuses = self.supervisor_statuses(stream);
         let consumers = stream.consumers();
-        // Sequences aren't negative here, so `unsigned_abs` only converts them to `u64`.
         let committed = stream.committed().unsigned_abs();
         let position_of = |name: &String| {
             let consumer = consumers.iter().find(|consumer| consumer.name == *name);

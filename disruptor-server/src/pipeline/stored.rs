@@ -1,7 +1,6 @@
 //! The definition in a pipeline's directory.
 //!
-//! The file is *sealed*: its last line is a checksum, written as whitespace. Its *witness* is an empty file
-//! beside it, which shows that the definition was once written.
+//! The file is sealed with a checksum, and has a witness, so that both damage and loss are noticed.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -32,7 +31,6 @@ pub(crate) fn read_definition(directory: &Path) -> Result<api::Definition, Vec<a
     let name = path.display().to_string();
     let bytes = match files::read_sealed(&path) {
         Ok(bytes) => bytes,
-        // The file doesn't match its checksum.
         Err(error) if error.kind() == ErrorKind::InvalidData => {
             let problem = api::Problem::new(format!("cannot use {name}: {error}"));
             return Err(vec![problem.help("correct or restore this file; the pipeline's events are intact")]);
@@ -106,7 +104,6 @@ pub(crate) fn write_definition(directory: &Path, definition: &api::Definition) -
         files::replace_with_mode(&path, &new_bytes, DEFINITION_MODE)?;
         old.keep_mtime_if_same_definition(&path, &new_bytes)?;
     }
-    // The witness is an empty file that lets `check_definition_not_lost` notice a lost definition.
     files::add_witness(&path);
     Ok(())
 }
@@ -140,7 +137,7 @@ impl OldDefinition {
 
 /// Syncs the directory that contains `path`, in case an earlier write was interrupted before that sync.
 fn finish_earlier_write(path: &Path) -> io::Result<()> {
-    // The witness is an empty file that `write_definition` adds last. If it exists, a write has finished.
+    // `write_definition` adds the witness last. If it exists, a write has finished.
     if !files::witness(path).exists() {
         files::sync_parent(path)?;
     }
@@ -219,7 +216,6 @@ impl Pipeline {
     fn rewrite_damaged_definition(&self) -> io::Result<bool> {
         match read_usable_definition(&self.directory) {
             Ok(Some(_intact)) => Ok(false),
-            // The file is missing or unusable.
             Ok(None) => {
                 write_definition(&self.directory, &self.definition)?;
                 Ok(true)

@@ -1,10 +1,5 @@
 //! Runs a stage as a task of the engine's supervisor. The task applies the upstream filters and maps, and
 //! then calls the stage's handler.
-//!
-//! A `View` is a list of filters and maps. The *crash guard* records what the stage is doing if the process
-//! crashes, and refuses work that has crashed it too often. After a crash, its methods `handle` and
-//! `run_or_refuse` also write a *marker* to a file before the work, so that even a kill can be traced to that
-//! work. Its method `blame_crash_on` writes no marker, and never refuses.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -134,7 +129,6 @@ impl Stage {
             Role::Bystander => return Ok(Taken::Skipped),
             Role::Refuser => return Ok(Taken::Rejected("it didn't pass before it was resent".to_owned())),
         }
-        // `pass` runs the filters and maps, and keeps the mapped payload in `self.view`.
         match self.view.pass(&event) {
             Passage::Passed => {
                 let mapped_bytes = self.view.mapped(event).payload().len();
@@ -147,7 +141,6 @@ impl Stage {
                 Err(Failure::Event(format!("it was resent, but `{}` drops it", self.view.name(index))))
             }
             Passage::Dropped(_) => Ok(Taken::Skipped),
-            // This stage was told to stop while the filters and maps ran.
             Passage::Interrupted => Ok(Taken::Deferred),
             Passage::Failed(index, reason) => Err(self.upstream_failure(&event, index, &reason, is_replay)),
             // A filter or map needs more memory than this server's budget allows. The event might pass on
@@ -323,7 +316,6 @@ impl Task for Worker {
             let link = Link { stopper: stopper.clone(), progress, account };
             let handler = stage.handler.insert((stage.recipe.make)(link)?);
             for filter in handler.own_filters() {
-                // The filters use this stage's memory account, and stop with the stage.
                 attach_to_stage(filter, &stage.memory, stopper);
             }
             *has_state = handler.has_state();
@@ -335,8 +327,7 @@ impl Task for Worker {
         self.stage.handler.is_none()
     }
 
-    /// Returns a snapshot of the handler's state, if any. The handler runs inside `guard`, so that a crash of
-    /// the process can be traced to this stage.
+    /// Returns a snapshot of the handler's state, if any.
     fn save(&self) -> Option<Vec<u8>> {
         let handler = self.stage.handler.as_ref()?;
         if !self.has_state {
@@ -366,21 +357,18 @@ impl Task for Worker {
         let handler = stage.handler.as_mut().expect(STARTED);
         handler.begin();
         match handler.window() {
-            // A handler with a window works on several events at a time.
             Some(window) => Ok(Plan::Window(window)),
             None => Ok(Plan::Batch(handler.batch())),
         }
     }
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
-        // An event is new if it isn't replayed. The first new event of a batch sets `stage.batch`, below.
         let is_first_new_event = !is_replay && self.stage.batch.is_none();
         if is_first_new_event {
             // Only the leader's stages may cause effects, so check that this server still leads.
             self.lease.check()?;
         }
         let taken = self.take_guarded(event, is_replay)?;
-        // Count the event for the batch's latency, unless it is replayed or will be delivered again.
         if is_replay || matches!(taken, Taken::Deferred) {
             return Ok(taken);
         }

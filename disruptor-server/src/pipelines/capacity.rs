@@ -1,7 +1,7 @@
 //! Computes the maximum numbers of pipelines, active pipelines and connections from the OS limits.
 //!
-//! An *idle* pipeline has given up its queue and its threads, and keeps only a few files open. Any other open
-//! pipeline is *active*. Files are *reserved* only by counting them here.
+//! An idle pipeline has given up its queue and its threads, and keeps only a few files open, so only active
+//! pipelines need much. Files are reserved only by counting them here.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -139,7 +139,6 @@ impl Capacity {
         // Each open pipeline reserves at least one file, so there are at most `reserved_files` pipelines.
         // Each pipeline has two streams: its events and its dead letters.
         let max_existing_streams = 2 * reserved_files;
-        // Up to `max_active` streams may be active at once, but no more than exist.
         let files_for_active_streams = max_active.min(max_existing_streams) * FILES_PER_ACTIVE;
         let used = SERVER_FILES + reserved_files + files_for_active_streams;
         files.saturating_sub(used).max(MIN_CONNECTIONS)

@@ -2,9 +2,6 @@
 //!
 //! The [change lock](Pipelines::lock_changes) lets one change run at a time. The cluster takes that lock
 //! itself, so it must be free when a request is passed on.
-//!
-//! A *local* pipeline is one that isn't replicated. A pipeline that can't be used now has a *failure*: a list
-//! of problems, recorded under its name, that requests for the pipeline get as their error.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -98,8 +95,6 @@ impl Pipelines {
         if let Some(stored) = self.open_after_failure(&definition.name, &directory)? {
             return Ok(Created::existing(stored, &definition));
         }
-        // `create_new` checks that pipelines don't publish to each other in a cycle. That check sees only
-        // open pipelines, so open the others if necessary.
         self.open_pipelines_for_cycle_check(&definition);
         Ok(Created::New(self.create_new(definition)?))
     }
@@ -171,8 +166,8 @@ impl Pipelines {
     pub(super) fn open_local(&self, name: &str) -> Result<Pipeline, Vec<Problem>> {
         let directory = self.directory.join(name);
         let read_result = read_definition(&directory);
-        // Only a replica has the file `RECORD`. A replica must not be opened as a local pipeline, because it
-        // would accept events that the other replicas never receive.
+        // Only a replica has the file `RECORD`. Opened as a local pipeline, it would accept events that the
+        // other replicas never receive.
         if directory.join(RECORD).exists() || read_result.as_ref().is_ok_and(Definition::is_replicated) {
             return Err(vec![needs_cluster()]);
         }
@@ -222,7 +217,6 @@ impl Pipelines {
             return Err(vec![Problem::new(text).at("/consistency").help(help)].into());
         }
         let hosted = self.get(&definition.name).ok_or_else(Refusal::deleted_meanwhile)?;
-        // Another `instance` id means that the pipeline was deleted and recreated after the client read it.
         if original.is_some_and(|original| original.is_replaced_by(hosted.instance)) {
             return Err(Refusal::Outdated);
         }
@@ -248,8 +242,6 @@ impl Pipelines {
     ) -> Result<Arc<Hosted>> {
         Pipeline::validate(new, &self.kinds())?;
         self.capacity.check_room_for_change(old, new).map_err(Refusal::NoRoom)?;
-        // `reopen_local` checks that pipelines don't publish to each other in a cycle. That check sees only
-        // open pipelines, so open the others if necessary.
         self.open_pipelines_for_cycle_check(new);
         self.close_local(hosted, limit)?;
         self.reopen_local(new).map_err(|problems| {
@@ -330,7 +322,7 @@ impl Pipelines {
     }
 
     /// Makes a local pipeline available to clients. This also writes its instance id to its directory, if it
-    /// has none yet. That id tells it apart from an earlier pipeline with the same name.
+    /// has none yet.
     fn add(&self, pipeline: Pipeline) -> Arc<Hosted> {
         let name = pipeline.spec().name.clone();
         self.insert(&name, pipeline, Instance::of_local(&self.directory.join(&name)))
@@ -358,7 +350,6 @@ impl Pipelines {
                     self.record_failure(name, vec![problem.clone()]);
                     return Err(Refusal::Failed(problem));
                 }
-                // Recompute how many pipelines may be active at once, since there is one pipeline fewer.
                 self.update_active_limit(&hosted);
             }
             // The pipeline exists, but isn't open. `name` is safe to use in a path, because failures are

@@ -1,6 +1,6 @@
 //! Applies an edit of the server's configuration to a pipeline that exists.
 //!
-//! Clients change definitions too, and a restart must not undo that. So a pipeline records its *entry* in the
+//! Clients change definitions too, and a restart must not undo that. So a pipeline records its entry in the
 //! configuration whenever the two agree. An edited entry takes effect only if the pipeline is still as
 //! recorded. Any other edit is refused.
 

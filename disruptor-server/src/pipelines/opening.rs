@@ -3,16 +3,13 @@
 //! Background threads open the pipelines in the order of their names. A request for a pipeline that isn't
 //! open yet opens that pipeline itself, so clients can't tell whether the server is still starting.
 //!
-//! A name is first *waiting*, then *claimed* by the one thread that opens it, and then neither. It is never
-//! both, so no pipeline is opened twice. A claim is dropped only after the pipeline is open or its failure is
+//! A name is first waiting, then claimed by the one thread that opens it, and then neither. It is never both,
+//! so no pipeline is opened twice. A claim is dropped only after the pipeline is open or its failure is
 //! recorded. Whoever finds a name neither waiting nor claimed can therefore trust the open pipelines.
 //!
 //! Opening doesn't take the change lock, because the holder of that lock may be waiting for a claim. A thread
 //! that has opened a pipeline also claims the pipelines to which its stages publish, since those stages
 //! already run.
-//!
-//! The *change lock* lets one thread at a time create, change or delete pipelines. A *local* pipeline is one
-//! that isn't replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -229,7 +226,6 @@ impl Pipelines {
         // Both arms block, and the caller may be an async task, hence `run_blocking`.
         run_blocking(|| match self.unopened.claim_if_waiting(name) {
             Some(claim) => self.open_claimed(claim),
-            // Another thread has claimed the pipeline first.
             None => self.unopened.wait_while(|claimed| claimed.contains(name)),
         });
     }
@@ -339,8 +335,7 @@ impl Pipelines {
     fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
         let stored_owner = None;
         let definition = self.services.assign_owner(definition, stored_owner).ok()?;
-        // A service has two pipelines: its log, which has the service's name, and one for its outputs. Before
-        // creating the outputs, open the log, which determines the sequence at which the outputs start.
+        // The log determines the sequence at which a service's outputs start, so open it first.
         if let Some(log_name) = &definition.service
             && *log_name != definition.name
         {
@@ -421,8 +416,6 @@ impl Opener {
 
 impl Drop for Opener {
     fn drop(&mut self) {
-        // Dropping the sender `stop` tells the threads to stop. Each first finishes the pipeline that it is
-        // opening.
         drop(self.stop.take());
         if let Some(thread) = self.thread.take() {
             // A thread that panicked has already printed its message.

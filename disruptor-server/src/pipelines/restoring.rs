@@ -10,9 +10,8 @@
 //! Steps 3 and 4 run under one hold of the change lock. Whoever else finds a local pipeline with a mark undoes
 //! its restore. Finishing it later would be a guess, because the name may have been used meanwhile.
 //!
-//! An *instance* is the id that distinguishes a pipeline from earlier and later ones with the same name. The
-//! restored pipeline lacks the events after the backup, and gives their sequences to other events. So it is
-//! another instance, and [`RESTORED_NOTE`] says up to which sequence it agrees with each earlier one. A
+//! The restored pipeline lacks the events after the backup, and gives their sequences to other events. So it
+//! is another instance, and [`RESTORED_NOTE`] says up to which sequence it agrees with each earlier one. A
 //! reader that resumes beyond that sequence can then be told that its events are gone.
 
 use std::path::Path;
@@ -57,8 +56,7 @@ fn parse_origins(note: &[u8]) -> impl Iterator<Item = Origin> {
 
 /// Returns the text of a restored pipeline's note `RESTORED_NOTE`, which lists its origins, newest first.
 ///
-/// An origin is a pipeline from which the restored one descends. Its line `ID END` says that the two
-/// pipelines share the events before `END`.
+/// An origin's line `ID END` says that the two pipelines share the events before `END`.
 ///
 /// - `instance` is the id of the backed-up pipeline, the newest origin.
 /// - `earlier_note` is the backed-up pipeline's own note, if it was itself restored.
@@ -99,13 +97,10 @@ impl Hosted {
         if self.instance == Some(instance) {
             return false;
         }
-        // A pipeline that was restored from a backup stores a note that lists the pipelines from which it
-        // descends. A missing or unreadable note counts as empty.
+        // A missing or unreadable note counts as empty.
         let note = self.pipeline.stream().note(RESTORED_NOTE).unwrap_or(None).unwrap_or_default();
         match parse_origins(&note).find(|origin| origin.instance == instance) {
-            // This pipeline was restored from `instance`, and has its events only up to the backup's end.
             Some(origin) => sequence >= origin.end,
-            // Otherwise it lacks the event if `instance` is certainly another pipeline.
             None => self.instance.is_some_and(|own| instance.contradicts(own)),
         }
     }
@@ -179,7 +174,6 @@ impl Pipelines {
             let help = "restore into a cluster, or restore a local pipeline with `disruptor restore --local`";
             return Err(Refusal::Wrong(vec![Problem::new(text).help(help)]));
         }
-        // `validate` rejects pipelines that publish to each other in a cycle, but sees only open pipelines.
         self.open_pipelines_for_cycle_check(definition);
         // Validate the definition without its replication, because every restored pipeline is first opened as
         // a local one.
@@ -207,7 +201,6 @@ impl Pipelines {
         if self.cluster().is_some_and(|cluster| cluster.has_replica(name)) {
             return Err(already_exists(name));
         }
-        // `get` finds an open pipeline, and `failure` one that is recorded as failed.
         if self.get(name).is_none() && self.failure(name).is_none() {
             return Ok(());
         }
