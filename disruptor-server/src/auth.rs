@@ -1,7 +1,4 @@
 //! Tokens and what they allow.
-//!
-//! A token's *scope* is the list of pipelines that it is limited to. A *ticket* is a signed text that stands
-//! in for a token for a limited time. A *user's ticket* also names an end user of a service.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -114,7 +111,8 @@ impl Token {
         self.user.clone().unwrap_or_else(|| Caller::token(&self.name))
     }
 
-    /// Whether the token may be used for the pipeline `name`. A token without a scope covers all pipelines.
+    /// Whether the token may be used for the pipeline `name`. A token's scope is the list of pipelines that
+    /// it is limited to, and a token without one covers all pipelines.
     pub(crate) fn covers(&self, name: &str) -> bool {
         let matches = |entry: &String| match entry.strip_suffix('*') {
             Some(prefix) => name.starts_with(prefix),

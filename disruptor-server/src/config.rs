@@ -1,8 +1,6 @@
 //! The file that configures a server.
 //!
-//! The file may also use the keys of BadBatch, another server, from which users can migrate. The file's table
-//! `allow` is the *allowlist*, which says what stages and inputs may use. The allowlist is stored in the
-//! `StageKinds`, against which pipelines are validated.
+//! The file may also use the keys of BadBatch, another server, from which users can migrate.
 
 mod badbatch;
 mod effective;
@@ -57,7 +55,7 @@ pub fn config_schema() -> String {
 }
 
 impl Config {
-    /// Reads and validates a file, and applies its allowlist to `kinds`.
+    /// Reads and validates a file, and applies its table `allow` to `kinds`.
     pub(crate) fn open(path: &Path, kinds: &mut StageKinds) -> Result<Self, Error> {
         Self::read(Document::open(path)?, kinds)
     }
@@ -86,9 +84,8 @@ impl Config {
         Ok(Self { pipelines: vec![definition], ..Self::default() })
     }
 
-    /// Reads a configuration from `document`, validates it, and applies its allowlist to `kinds`. The
-    /// document may use the keys of BadBatch, another server. The error lists all problems, each with its
-    /// line in the file.
+    /// Reads a configuration from `document`, validates it, and applies its table `allow` to `kinds`. The
+    /// error lists all problems, each with its line in the file.
     fn read(mut document: Document, kinds: &mut StageKinds) -> Result<Self, Error> {
         // Look for BadBatch's keys in `defaults` before `translate_badbatch` replaces them.
         let has_badbatch_defaults = badbatch::has_defaults(&document);
@@ -99,8 +96,8 @@ impl Config {
         let pipelines = file.pipelines.into_iter().map(|it| it.with_defaults(&file.defaults)).collect();
         let mut config = Self { server: file.server, pipelines, ..Self::default() };
         if has_badbatch_defaults {
-            // `file.defaults` applies only to the file's pipelines. But BadBatch also applies its defaults to
-            // the pipelines that clients create, so copy them to `config.defaults`, which does that.
+            // `file.defaults` applies only to the file's pipelines. BadBatch also applies its defaults to the
+            // pipelines that clients create.
             let Defaults { size, producers, wait_strategy, .. } = file.defaults;
             config.defaults = build!(Defaults { size, producers, wait_strategy });
         }

@@ -1,8 +1,7 @@
 //! What an event's bytes mean: their media type, and whether they are JSON, text or binary data.
 //!
-//! An event's *attributes* are named values that are stored with it, as in CloudEvents. The media type that
-//! its publisher has declared is one of them. Separately, an event may be *marked* as JSON (`is_json`), which
-//! means that its data is known to be JSON.
+//! The media type that a publisher declares is only one of the event's attributes, and may be wrong. Only
+//! `Event::is_json` says that the data is known to be JSON.
 
 use disruptor_engine::{Attributes, Event};
 use serde::Deserialize;
@@ -84,7 +83,7 @@ fn type_of_json(declared: &str) -> &str {
         return JSON;
     }
     // JSON is converted to UTF-8 when it is published, so a declared charset other than UTF-8 no longer
-    // applies. `essence` drops it, with any other parameters.
+    // applies.
     if has_foreign_charset(declared) { essence(declared) } else { declared }
 }
 

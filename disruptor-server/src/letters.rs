@@ -1,11 +1,10 @@
-//! Tracks which dead letters are *settled*, that is, resent or dismissed. The others are *open*. A *letter*
-//! is a dead letter, and its `consumer` is the stage or group in which its event has failed.
+//! Tracks which dead letters are settled.
 //!
 //! The dead letters themselves are never changed. Instead, each settled dead letter has a line in the
-//! stream's notes, which are replicated to standbys. A line is `SCOPE EVENT RESULT`. The *scope* says which
-//! of the event's letters are settled, as in the table below. `EVENT` is the event's sequence. `RESULT` is
-//! the event's new sequence if it was resent, its own sequence if it was retried in its group, or `-` if it
-//! was dismissed. The lines don't use the dead letter's number, because numbers may differ between servers.
+//! stream's notes, which are replicated to standbys. A line is `SCOPE EVENT RESULT`. The scope says which of
+//! the event's letters are settled, as in the table below. `EVENT` is the event's sequence. `RESULT` is the
+//! event's new sequence if it was resent, its own sequence if it was retried in its group, or `-` if it was
+//! dismissed. The lines don't use the dead letter's number, because numbers may differ between servers.
 //!
 //! After a truncation or a failover, another event may fail with the same sequence. Each line therefore
 //! follows a line with `@` and the event's time. Releases up to 63fbeac skip that line and didn't write it,
@@ -101,7 +100,7 @@ pub(crate) struct OpenLetters {
     pub(crate) last: (String, String),
 }
 
-/// What was done about a dead letter.
+/// How a dead letter was settled. Until then, it is open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Settlement {
     /// Its event was published again, or retried in its group, with this sequence.
@@ -163,8 +162,7 @@ fn note_name(index: usize) -> String {
     format!("settled-{index}")
 }
 
-/// Appends a line to `text` that records how a dead letter of the event `subject` was settled: resent or
-/// dismissed. If the event's time is known, a line `@TIME` comes first.
+/// Appends the line for a settlement to `text`. If the event's time is known, a line `@TIME` comes first.
 fn write_line(text: &mut String, scope: &str, subject: Subject, settlement: Settlement) {
     let Subject { sequence, time } = subject;
     if let Some(time) = time {
@@ -281,7 +279,6 @@ impl Settlements {
         let sequence = letter.event.sequence;
         let stage_scope = letter.consumer;
         self.add(stage_scope, Subject { sequence, time: None }, settlement);
-        // Make the note's next `save` write the settlement to the stream.
         self.notes[note_index(sequence)].has_unsaved_from_file = true;
     }
 
@@ -313,9 +310,7 @@ impl Settlements {
     /// Returns the settlement that was recorded for this dead letter or for its stage. Unlike `find`, this
     /// ignores a settlement that was recorded for all stages.
     fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
-        // A settlement is stored under a *scope*, which says which of an event's dead letters it covers.
-        // `scope(letter)` covers only this letter. Releases up to 63fbeac used the name of the stage as the
-        // scope.
+        // Releases up to 63fbeac used the name of the stage as the scope.
         let stage_scope = letter.consumer;
         self.find_in_scope(&scope(letter), letter).or_else(|| self.find_in_scope(stage_scope, letter))
     }
@@ -327,9 +322,7 @@ impl Settlements {
         if let Some(settlement) = settlements.get(&Subject { sequence, time: Some(time) }) {
             return Some(*settlement);
         }
-        // A failover can reuse a sequence, so `time` tells events apart. Releases up to 63fbeac stored
-        // settlements without a time. Those apply only to the first event that was dead-lettered with this
-        // sequence.
+        // A settlement without a time applies only to the first event that failed with this sequence.
         let is_first_event = self.first_times.get(&sequence) == Some(&time);
         if is_first_event { settlements.get(&Subject { sequence, time: None }).copied() } else { None }
     }
@@ -350,9 +343,7 @@ impl Settlements {
     /// and `scope` selects among that event's letters.
     fn remove_open_letters(&mut self, scope: &str, subject: Subject) {
         let Subject { sequence, time } = subject;
-        // A failover can reuse a sequence, so `time` tells events apart. Releases up to 63fbeac stored
-        // settlements without a time. Those apply only to the first event that was dead-lettered with this
-        // sequence.
+        // A settlement without a time applies only to the first event that failed with this sequence.
         let first_time = self.first_times.get(&sequence).copied();
         let event_time = time.or(first_time);
         let Some(open) = self.open.get_mut(&sequence) else { return };
@@ -405,7 +396,7 @@ impl Settlements {
         }
     }
 
-    /// Reads the new dead letters, and adds those that aren't settled (resent or dismissed) to `open`.
+    /// Reads the new dead letters, and adds those that aren't settled to `open`.
     fn read_new_letters(&mut self, letters: &DeadLetters) -> io::Result<()> {
         if self.read_count == letters.len() as Sequence {
             return Ok(());
@@ -532,8 +523,8 @@ impl SettlementCache {
         saved
     }
 
-    /// Copies the settlements that release 63fbeac has stored in a local file into the stream's *notes*,
-    /// which are small replicated values. Only a leader can write notes.
+    /// Copies the settlements that release 63fbeac has stored in a local file into the stream's notes. Only a
+    /// leader can write notes.
     pub(crate) fn copy_old_file_to_notes(&self) -> io::Result<()> {
         let Some(letters) = dead_letters(&self.stream).map_err(io::Error::other)? else { return Ok(()) };
         let mut guard = self.lock_and_refresh(&letters)?;

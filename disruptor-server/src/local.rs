@@ -93,8 +93,8 @@ fn read_stdin_by_default(definitions: &mut [Definition]) {
     }
 }
 
-/// Starts the pipelines, and returns them in the order of starting. A pipeline starts only after its
-/// *targets*, the pipelines to which it publishes.
+/// Starts the pipelines, and returns them in the order of starting. A pipeline starts only after the
+/// pipelines to which it publishes.
 fn start_pipelines(mut waiting: Vec<Definition>, data: &Path, kinds: &StageKinds) -> Result<Vec<Pipeline>> {
     let mut pipelines = Vec::new();
     while !waiting.is_empty() {

@@ -1,13 +1,10 @@
-//! Tickets: short-lived credentials with which a browser reads the events of one pipeline, or uses one
-//! service.
+//! Tickets: short-lived credentials that stand in for the token that has issued them. With a ticket, a
+//! browser reads the events of one pipeline, or uses one service.
 //!
 //! A ticket is `EXPIRY.TOKEN.SIGNATURE`: its expiry in Unix seconds, a short id of its token, and an HMAC of
 //! the expiry, the token's hash and the pipeline's name. Servers store no tickets. The key is a secret of the
 //! server, because the hashes of tokens aren't secret. A user's ticket ends with `.USER`, which is in base64
-//! and signed too.
-//!
-//! A client with an API *token* requests a ticket, and passes it to the browser.
-//! A *user's ticket* also names an end user, whom a service then sees as the caller.
+//! and signed too. A service sees that user as the caller.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -219,8 +216,6 @@ impl TicketKeys {
         let keys = self.keys(may_create).ok()?;
         let token = tokens.iter().find(|token| ticket.is_signed_for(token, pipeline, &keys))?;
         let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(ticket.expiry_seconds))?;
-        // A ticket without a user gets the rights of its token. A ticket that names a user gets narrower
-        // rights, for this pipeline only.
         let grant = match ticket.user {
             None => Token::clone(token),
             Some(user) => user_grant(token, user, pipeline)?,

@@ -1,8 +1,4 @@
 //! Turns a running pipeline into backup records.
-//!
-//! A `Bounds` record describes a range of the pipeline's events. The parameter `identity` of the functions
-//! here is a `Bounds` with the fields that identify the pipeline and its leader. Each function adds the other
-//! fields.
 
 use std::iter;
 use std::ops::Range;
@@ -40,8 +36,8 @@ fn encode_bounds(bounds: &Bounds) -> Vec<u8> {
     bytes
 }
 
-/// Returns the pipelines whose events are caused by this pipeline's events: those to which its stages publish
-/// and, for a service's log, the pipeline of its outputs.
+/// Returns the pipeline's targets, whose events it causes: the pipelines to which its stages publish and, for
+/// a service's log, the pipeline of its outputs.
 pub(crate) fn targets(definition: &Definition) -> Vec<String> {
     let mut targets: Vec<_> = stages::targets(definition).into_keys().collect();
     if services::is_log(definition) {
@@ -50,9 +46,8 @@ pub(crate) fn targets(definition: &Definition) -> Vec<String> {
     targets
 }
 
-/// Whether a consumer's data belongs in a backup.
+/// Whether a consumer's data belongs in a backup. The note `NAME` is stored as the consumer `_note-NAME`.
 fn belongs_in_backup(consumer: &str, is_replicated: bool) -> bool {
-    // A note is a small named value. The stream stores the note `NAME` as a consumer called `_note-NAME`.
     match consumer.strip_prefix("_note-") {
         // These notes hold the positions of inputs, which a backup has as `Kind::Input` records instead.
         Some(note) if note.starts_with(POSITIONS_NOTE_PREFIX) => false,
@@ -91,13 +86,11 @@ fn unreadable(hosted: &Hosted, error: std::io::Error) -> Error {
 }
 
 /// Returns the first part of a backup, as records: the stream's bounds, the definition, the stream's
-/// snapshots, positions and timers, and then the same bounds again. `identity` has the fields of the bounds
-/// that identify the pipeline and its leader.
+/// snapshots, positions and timers, and then the same bounds again.
 pub(crate) fn state(hosted: &Hosted, identity: Bounds) -> Result<Records, Error> {
     let definition = hosted.pipeline.spec();
     let stream = hosted.pipeline.stream();
-    // `settlements` lists the dead letters that were resent or dismissed. Release 63fbeac kept that list
-    // in a file, which a backup doesn't include. So first copy the list from that file into the stream.
+    // Release 63fbeac kept the settlements of dead letters in a file, which a backup doesn't include.
     hosted.settlements.copy_old_file_to_notes().map_err(|error| unreadable(hosted, error))?;
     let definition_text = stages::to_stored(definition).map_err(|error| unreadable(hosted, error.into()))?;
     let state = State::of(stream)?;
@@ -124,10 +117,7 @@ pub(crate) enum ChannelPause {
 }
 
 /// Returns the last part of a backup, as records: the position of each input, and then the bounds at which
-/// the backup ends. `identity` has the fields of the bounds that identify the pipeline and its leader.
-///
-/// For a service, `pause` begins or ends a pause of its channels, so that other services' messages stay out
-/// of its log.
+/// the backup ends.
 pub(crate) fn end(hosted: &Hosted, identity: Bounds, pause: ChannelPause) -> Result<Records, Error> {
     let pipeline = &hosted.pipeline;
     let stream = hosted.pipeline.stream();
@@ -138,9 +128,7 @@ pub(crate) fn end(hosted: &Hosted, identity: Bounds, pause: ChannelPause) -> Res
     let dead_letters = stream.dead_letter_count()?;
     let (inputs, next) = read_inputs_and_end(hosted)?;
     let input_records = inputs.into_iter().map(|(name, text)| encode(Kind::Input, &name, 0, &text));
-    // Retention has removed the events below `expired`.
     let expired = Some(stream.expired_sequence()?);
-    // This is when the definition last changed.
     let defined_micros = defined_micros(pipeline.directory());
     let mut bounds = build!(Bounds { next, dead_letters, expired, defined_micros, ..identity });
     if let (Some(service), ChannelPause::End(paused_at)) = (pipeline.service(), pause) {
@@ -246,7 +234,6 @@ impl Wanted {
     }
 }
 
-/// Reads one event into `batch`, and returns its CRC-32C, or `None` if there are no more events.
 fn read_checksum(events: &mut Events, batch: &mut Batch) -> Result<Option<u32>, ConsumeError> {
     // `read` stops adding events once it has `min_bytes`, so with 1 it reads a single event.
     let min_bytes = 1;
@@ -254,8 +241,7 @@ fn read_checksum(events: &mut Events, batch: &mut Batch) -> Result<Option<u32>, 
     Ok(has_event.then(|| crc32c::crc32c(batch.bytes())))
 }
 
-/// Returns the `wanted` events as records, after a first record with their bounds. `identity` has the fields
-/// of the bounds that identify the pipeline and its leader.
+/// Returns the `wanted` events as records, after a first record with their bounds.
 ///
 /// If the stream has the client's last event, with the same checksum, the events continue after that one.
 /// Otherwise they start at the oldest retained event.
@@ -270,7 +256,6 @@ pub(crate) fn events(stream: &Stream, identity: Bounds, wanted: Wanted) -> Resul
     Ok(Box::new(iter::once(Ok(head)).chain(records)))
 }
 
-/// Reads the next events into `batch`, and returns them as one record, or `None` if there are no more.
 fn read_record(events: &mut Events, batch: &mut Batch, kind: Kind) -> Result<Option<Vec<u8>>, ConsumeError> {
     if !events.read(batch, RECORD_BYTES)? {
         return Ok(None);

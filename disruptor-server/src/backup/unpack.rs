@@ -1,8 +1,6 @@
 //! Turns backup records into the directory of a local pipeline.
 //!
-//! The first record has the *bounds*: the range of the backup's events, and the number of its dead letters.
-//! The second has the pipeline's definition. The note `RESTORED_NOTE` lists the pipelines from whose backups
-//! a pipeline was restored.
+//! The first record has the bounds, and the second the pipeline's definition.
 
 use std::fmt::Display;
 use std::fs;
@@ -68,7 +66,6 @@ fn stream_failed(error: Error) -> Refusal {
 /// fails if the record repeats an event. The caller has checked that the record leaves no gap.
 fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> Result {
     let events = record.events().map_err(invalid)?;
-    // `record.sequence` is the sequence of the record's first event.
     let events_to_skip = stream.next_sequence() - record.sequence;
     // A backup file may begin before `first`, with events that the pipeline's retention has removed since. So
     // skipping is normal while `stream` is empty. After that, an event to skip is a duplicate.
@@ -80,15 +77,13 @@ fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> R
     stream.append(needed).map_err(stream_failed)
 }
 
-/// Stores the saved state of the consumer that the record names.
 fn add_state(stream: &mut Restore, record: Record<'_>) -> Result {
     let consumer = record.name.to_owned();
     let state = SavedState { consumer, next: record.sequence, bytes: record.data.into() };
     stream.add(&Part::State(state)).map_err(stream_failed)
 }
 
-/// Stores the progress of the consumer that the record names: its position, and its `outcomes`, which say
-/// which events it has rejected or dead-lettered.
+/// Stores the position and the outcomes of the consumer that the record names.
 fn add_position(stream: &mut Restore, record: Record<'_>) -> Result {
     let consumer = record.name.to_owned();
     // `outcomes` covers the events in `from..position`. A backup has all outcomes, so `from` is 0.
@@ -96,7 +91,7 @@ fn add_position(stream: &mut Restore, record: Record<'_>) -> Result {
     stream.add(&Part::Progress(progress)).map_err(stream_failed)
 }
 
-/// Whether a consumer's name stands for `RESTORED_NOTE`. A note is stored as the state of such a consumer.
+/// Whether a consumer's name stands for `RESTORED_NOTE`.
 fn is_restored_note(consumer: &str) -> bool {
     consumer.strip_prefix("_note-") == Some(RESTORED_NOTE)
 }
@@ -153,7 +148,6 @@ impl Unpacker {
     /// Stores a record that follows the definition, or fails if it doesn't fit there. `events` has the
     /// sequences of all the backup's events.
     fn add_content(&mut self, record: Record<'_>, events: Range<Sequence>) -> Result {
-        // The first of these records creates the stream.
         let stream = match &mut self.stream {
             Some(stream) => stream,
             unopened => {
@@ -166,8 +160,7 @@ impl Unpacker {
             Kind::State | Kind::Position if sequence > events.end => {
                 Err(invalid(format_args!("`{}` is ahead of the events", name.escape_debug())))
             }
-            // This record lists the pipeline's earlier restores. Keep the list for `finish`, which adds the
-            // current restore and then writes it.
+            // `finish` adds the current restore to this list, and then writes it.
             Kind::State if is_restored_note(name) => {
                 self.earlier_restores = data.into();
                 Ok(())
@@ -180,7 +173,6 @@ impl Unpacker {
             }
             // Events must leave no gap. If they begin too early, `append_events` skips or refuses them.
             Kind::Events if sequence <= stream.next_sequence() => append_events(stream, record, events.start),
-            // Dead letters must begin exactly where the previous ones have ended.
             Kind::DeadLetters if sequence == self.dead_letters => {
                 let letters = record.events().map_err(invalid)?;
                 self.dead_letters += letters.len() as Sequence;
@@ -233,15 +225,13 @@ impl Unpacker {
         }
         // A reader may have got events from the original pipeline that are newer than the backup. The server
         // must be able to tell that the restored pipeline lacks those events. So store the original's id and
-        // the backup's end in a *note*, a small named value in the stream.
+        // the backup's end.
         let restored = restored_note(&bounds.instance, bounds.next, &self.earlier_restores);
         stream.save_note(RESTORED_NOTE, restored.as_bytes()).map_err(failed)?;
-        // This note keeps the stages stopped until an operator starts them.
         if options.stops(&definition) {
             stream.save_note(STAGES_NOTE, STOPPED).map_err(failed)?;
         }
         stream.finish().map_err(failed)?;
-        // Store the definition as a local one, even if the original pipeline was replicated.
         pipeline::write_definition(&self.directory, &pipeline::as_local(&definition)).map_err(failed)?;
         Ok(definition)
     }

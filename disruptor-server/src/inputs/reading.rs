@@ -1,8 +1,7 @@
 //! Decodes a byte stream, and publishes its events.
 //!
-//! A file may be read more than once, for example after a restart. Each time is a *pass*. A later pass
-//! decodes again, but doesn't publish, the events that an earlier pass has published. A `Feed` publishes an
-//! input's events to its pipeline.
+//! A file may be read in several passes, for example after a restart. A later pass decodes again, but doesn't
+//! publish, the events that an earlier pass has published.
 
 use disruptor_api::{self as api, Form, Problem};
 use disruptor_decode::{Decoder, Error, ErrorKind, Events, Format, Options};
@@ -76,7 +75,8 @@ pub(super) struct Reading {
     pub(super) name: String,
     pub(super) decoder: Decoder,
     skips_errors: bool,
-    /// The prefix of the event ids. If `None`, the events have no ids.
+    /// An event's id is `PREFIX/INDEX`, with the event's index in the source. If `None`, the events have no
+    /// ids.
     pub(super) id_prefix: Option<String>,
     pub(super) processed_events: u64,
     /// The checksum of the processed events. It identifies a file after the file was edited.
@@ -113,8 +113,8 @@ impl Reading {
         result
     }
 
-    /// Publishes the decoder's complete events. If the source was read before, this skips the events that
-    /// were published then. Fails at an invalid or rejected event that can't be skipped.
+    /// Publishes the decoder's complete events, except those of an earlier pass. Fails at an invalid or
+    /// rejected event that can't be skipped.
     fn publish_complete(&mut self, feed: &mut Feed) -> Result<(), Stop> {
         while let Some(found) = self.decoder.next() {
             match found {
@@ -128,8 +128,8 @@ impl Reading {
         Ok(())
     }
 
-    /// Skips a line that can't be decoded, or fails if that isn't allowed. The source may have been read
-    /// before, for example before a restart, and that earlier pass may have handled the line already.
+    /// Skips a line that can't be decoded, or fails if that isn't allowed. An earlier pass may have handled
+    /// the line already.
     fn pass_over_invalid(&mut self, error: Error, feed: &Feed) -> Result<(), Stop> {
         let has_caught_up_with_earlier_pass = self.processed_events >= self.published_events;
         // Report the error if the line is new. Always report a fatal error, because the decoder can't go on.
@@ -157,11 +157,8 @@ impl Reading {
     /// Publishes the `decoded` events, and adds them to `processed_events` and `checksum`. Fails at the first
     /// event that the pipeline refuses, unless the input skips errors.
     fn publish_new(&mut self, decoded: &Events, feed: &mut Feed) -> Result<(), Stop> {
-        // An event's id is `PREFIX/NUMBER`, where the number is the event's index in the source.
         let ids = self.id_prefix.as_deref().map(|prefix| Ids { prefix, next: self.processed_events });
         let mut payloads = decoded.iter();
-        // `publish` waits until the events are on disk. It returns, in order, one outcome for each published
-        // batch and one for each refused event.
         for outcome in feed.publish(decoded, ids, self.skips_errors)? {
             let count = match outcome {
                 Outcome::Published { events, .. } => events,

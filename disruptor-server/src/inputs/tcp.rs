@@ -1,7 +1,6 @@
 //! Reads one event per line from every client that connects.
 //!
-//! With the option `acks`, a client gets a line in response to each event. A `Feed` publishes the events,
-//! and its `Progress` holds the input's status and its stop flag.
+//! With the option `acks`, a client gets a line in response to each event.
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
@@ -164,7 +163,6 @@ fn admit(
         progress.warn(text);
         return;
     }
-    // The connection's memory counts against the client's address too, besides the pipeline.
     let account = account.clone().with_client(peer);
     let Some(reservation) = account.try_reserve(Use::Connections, CONNECTION_BYTES) else {
         let text = "the server has no memory for another connection now: retry, or raise `server.memory`";
@@ -251,7 +249,6 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
     set_socket_options(&stream).map_err(lost)?;
     let (mut decoder, mut is_first_read) = (new_decoder(input), true);
     let mut chunk = vec![0; CHUNK_BYTES];
-    // A line that is longer than `chunk` needs extra memory from the budget, which `long_line` reserves.
     let mut long_line = LongLine { reservation: account.empty(Use::Inputs), since: Instant::now() };
     while !feed.progress.is_stopped() {
         if long_line.is_too_slow(decoder.buffered_bytes()) {

@@ -1,7 +1,4 @@
 //! Starts a server: from its builder to the first response.
-//!
-//! `kinds`, a `StageKinds`, has the kinds of stages that pipelines may use. It also carries what the server's
-//! pipelines share: the services, the memory budget, the idle policy and the crash records.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -89,7 +86,7 @@ impl Server {
         let opener = open_and_create_pipelines(&app, config).inspect_err(abandon)?;
         builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
         let monitoring = start_upkeep(&runtime, &app)?;
-        // Serve requests from now on. The send fails if the delay has passed and serving has already begun.
+        // The send fails if the delay has passed and serving has already begun.
         let _ = started.send(());
 
         let running = Running { opener, monitoring, runtime, app, connections, builder, traces };
@@ -198,10 +195,8 @@ fn serve_later(
     let connections = runtime.spawn(async move {
         let waited = tokio::time::timeout(max_delay, has_started).await;
         if let Ok(Err(_sender_dropped)) = waited {
-            // The start has failed, so serve nothing.
             return;
         }
-        // The start has finished, or is still running after `max_delay`.
         serve.await;
     });
     (started, connections)

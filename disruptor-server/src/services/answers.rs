@@ -1,6 +1,6 @@
 //! Counts the answers to queries against the memory budget, as soon as their size is known.
 //!
-//! Only running a query shows how large its answer is. So queries run in *rounds*: a round turns each answer
+//! Only running a query shows how large its answer is. So queries run in rounds: a round turns each answer
 //! into JSON before it computes the next, and ends once it is large. If the budget has no room for an answer,
 //! the answer is dropped. Queries change nothing, so the caller waits for the memory and asks again.
 

@@ -1,11 +1,5 @@
 //! The calls in flight on one client's connection: from their bodies to the log, and from their outcomes to
 //! frames.
-//!
-//! The client numbers its calls, and *acknowledges* a number when it needs no more replies below it. A
-//! *retry* is a call that the client sends again after a reconnect, and that the service may already have. An
-//! *outcome* is a call's reply or error. To *stage* a call is to parse it and keep it until it is *admitted*,
-//! which appends it to the log. A parameter `outgoing` is the next WebSocket message, which holds many
-//! frames. A *private message* is one that a stage has sent to the client's session.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -47,7 +41,8 @@ pub(crate) enum Encoding {
     Binary,
 }
 
-/// A [`Connection`] with its types erased. A call is first staged, then admitted, and then has an outcome.
+/// A [`Connection`] with its types erased. A call is first staged, then admitted to the log, and then has an
+/// outcome: its reply or its error.
 pub(crate) trait Calls: Send {
     /// Returns a sequence below those of all new calls on this connection.
     fn sequence(&self) -> Sequence;
@@ -66,7 +61,8 @@ pub(crate) trait Calls: Send {
     /// Returns how many calls may be unanswered. That is the `credit`, or less while replies are large, so
     /// that the waiting replies take limited memory.
     fn window(&self) -> usize;
-    /// Whether the service may already have this call, which then must not be refused.
+    /// Whether this call is a retry: the client sends it again after a reconnect, and the service may already
+    /// have it. It then must not be refused.
     fn is_retry(&self, number: u64) -> bool;
     /// Parses a call, and keeps it for [`admit`](Self::admit). The numbers must ascend, and all calls must have
     /// the same encoding.
@@ -79,9 +75,9 @@ pub(crate) trait Calls: Send {
     fn discard_staged(&mut self) -> usize;
     /// Collects the outcomes that have arrived. An error means that no more will.
     fn poll_outcomes(&mut self, acknowledged: u64, context: &mut Context<'_>) -> Result<(), CallError>;
-    /// Appends replies and private messages to `outgoing` as frames, while it is shorter than `max_bytes`.
-    /// Returns the number of replies that it has appended. If a call has failed, or its reply can't be
-    /// encoded, this stops there, and also returns that call's number and error.
+    /// Appends replies and private messages to `outgoing`, the next WebSocket message, as frames, while it is
+    /// shorter than `max_bytes`. Returns the number of replies that it has appended. If a call has failed, or
+    /// its reply can't be encoded, this stops there, and also returns that call's number and error.
     fn write_replies(
         &mut self,
         outgoing: &mut Vec<u8>,
@@ -191,7 +187,6 @@ impl<D: Declaration> TypedCalls<D> {
     }
 
     /// Appends the private messages that are due before the next reply, until `outgoing` reaches `max_bytes`.
-    /// A private message is one that a stage has sent to the client's session.
     ///
     /// Returns whether any was due. If so, more may be due, and the caller should call this again.
     #[inline]
@@ -205,7 +200,6 @@ impl<D: Declaration> TypedCalls<D> {
         self.connection.read_messages(next_reply, |number, private| {
             Frame::Message { number, sequence: private.sequence, time: private.time, payload: &private.json }
                 .encode(outgoing);
-            // The reading stops once this is false.
             outgoing.len() < max_bytes
         });
         true
@@ -287,7 +281,6 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         self.connection.is_retry(number)
     }
 
-    /// Parses a call, and keeps it in `staged` until `admit` sends it to the service.
     fn stage(&mut self, number: u64, encoding: Encoding, body: &[u8]) -> Result<(), RequestError> {
         self.encoding = encoding;
         if encoding == Encoding::Binary {
@@ -310,7 +303,6 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         self.staged_inputs.len() + self.retries_bytes + size_of_val(&self.staged[..])
     }
 
-    /// Sends the calls that wait in `staged` to the service, which appends them to its log.
     fn admit(&mut self, acknowledged: u64, arrived: Instant) -> Result<(), CallError> {
         // Some staged calls may be retries, whose inputs must first be compared with the logged calls.
         // Another thread compares them, and `try_compare` fails with `Busy` until that thread has finished.
@@ -331,7 +323,6 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             }
             admitted += run.len();
         }
-        // The service has all the calls now.
         self.discard_staged();
         Ok(())
     }
@@ -360,9 +351,6 @@ impl<D: Declaration> Calls for TypedCalls<D> {
         Ok(())
     }
 
-    /// Appends replies and the session's private messages to `outgoing`, and returns how many replies it has
-    /// appended. If a call has failed or its reply can't be encoded, this stops there, and also returns that
-    /// call's number and error.
     fn write_replies(
         &mut self,
         outgoing: &mut Vec<u8>,
@@ -387,8 +375,6 @@ impl<D: Declaration> Calls for TypedCalls<D> {
             replies += 1;
             total_bytes += outgoing.len() - start;
         }
-        // `Self::window` uses the average reply size to limit the calls in flight. If `replies` is 0, the old
-        // average stays.
         if let Some(average) = usize::checked_div(total_bytes, replies) {
             self.average_reply_bytes = average;
             if total_bytes > MAX_KEPT_BYTES {

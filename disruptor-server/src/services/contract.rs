@@ -1,7 +1,7 @@
 //! Describes one service as OpenAPI 3.1.
 //!
-//! A type is *read* if the service deserializes it from clients, and *written* if the service serializes it
-//! for them. serde's attributes can give one type different schemas in the two directions.
+//! serde's attributes can give a type one schema when the service reads it from clients, and another when the
+//! service writes it to them.
 
 use disruptor_service::__private::SchemaFn;
 use schemars::SchemaGenerator;
@@ -38,10 +38,9 @@ impl ClientSchemas {
     pub(crate) fn openapi(&self, service: &str, version: u32) -> Value {
         let settings =
             |path: &'static str| SchemaSettings::draft2020_12().with(|it| it.definitions_path = path.into());
-        // One generator collects the types that the service reads from clients.
         let mut read = settings(SCHEMAS_PREFIX).into_generator();
-        // The other collects the types that it writes to them. A type that is also read may need a second
-        // name, which `with_definitions` chooses below. Until then, references use `TEMPORARY_PREFIX`.
+        // A type that is both written and read may need a second name, which `with_definitions` chooses
+        // below. Until then, references use `TEMPORARY_PREFIX`.
         let mut written = settings(TEMPORARY_PREFIX).for_serialize().into_generator();
         let paths = self.paths(service, &mut read, &mut written);
         let named = self.output_and_message_schemas(service, &mut written);
@@ -205,7 +204,6 @@ fn name_variants(schemas: &mut Map<String, Value>) {
             if let Some(variant_name) = name_of_variant(&enum_name, variant)
                 && !schemas.contains_key(&variant_name)
             {
-                // Move the variant's schema out of the enum, and leave a reference in its place.
                 let reference = json!({"$ref": format!("{SCHEMAS_PREFIX}{variant_name}")});
                 schemas.insert(variant_name, variant.take());
                 *variant = reference;

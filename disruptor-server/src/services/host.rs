@@ -1,7 +1,4 @@
 //! Runs a service while its log and its outputs are both open.
-//!
-//! These are two pipelines, and each holds a `Link` to the service while it is open. The service is
-//! *attached* while it runs on their streams. The `Backend` is the service itself, without its types.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -89,7 +86,7 @@ impl Streams {
         }
     }
 
-    /// Whether the service has been given these streams to run on.
+    /// Whether the service is attached: it has been given these streams to run on.
     fn is_service_attached(&self) -> bool {
         self.both_if_usable().is_some()
     }
@@ -119,7 +116,6 @@ impl ServiceHost {
 
     /// Returns the number of the clients' connections.
     pub(super) fn connections(&self) -> usize {
-        // Each connection holds a clone of this `Arc`. The `- 1` leaves out `self.connections` itself.
         Arc::strong_count(&self.connections) - 1
     }
 
@@ -202,8 +198,6 @@ impl ServiceHost {
         // name. This flag then makes the service refuse calls.
         self.replica.set_log_awaiting_replication(self.replica.needs_replication() && is_local);
         if let Some(isolation) = isolation {
-            // The service reports each run of a handler to `isolation`, so that the server can tell which
-            // input has crashed the process.
             self.backend.isolate(isolation);
         }
         streams.log_state = if is_local { LogState::Usable } else { LogState::Restoring };
@@ -277,8 +271,7 @@ impl Link {
         }
         // Relaxed: the lock orders all accesses.
         let is_released = self.is_released.load(Ordering::Relaxed);
-        // A log awaits replication if it is still local, although the configuration says to replicate it. The
-        // cluster may then have another log with the same name.
+        // The cluster may have another log with the same name as one that awaits replication.
         if !self.is_log || is_released || self.host.replica.is_log_awaiting_replication() {
             return;
         }

@@ -1,7 +1,4 @@
 //! Marks the pipelines that belong to a service in their definitions, and keeps other writers out of them.
-//!
-//! A service *owns* two pipelines: its log, `NAME`, and its outputs, `NAME-outputs`. The key `service` in
-//! their definitions names the owner. A `host` is one of the services that this program runs.
 
 use std::collections::BTreeMap;
 
@@ -56,8 +53,8 @@ impl Services {
             definition.partitions = host.partition.map(|it| it.count);
         }
         if definition.service.is_some() && !is_log(&definition) {
-            // The pipeline holds the service's outputs. They are never replicated, because each replica of
-            // the service computes the same outputs itself.
+            // Outputs are never replicated, because each replica of the service computes the same outputs
+            // itself.
             definition.consistency = None;
             definition.replicas = None;
         }
@@ -144,11 +141,9 @@ impl Services {
         }
         let name = &definition.name;
         let Some(service) = self.owning_service(definition) else { return problems };
-        // The pipeline belongs to a service, so no input may publish to it.
         if !definition.inputs.is_empty() {
             problems.push(write_refusal(name, service).at("/inputs"));
         }
-        // A service's log has the service's own name.
         if name == service {
             problems.extend(log_problems(definition));
         }

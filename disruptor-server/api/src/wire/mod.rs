@@ -172,7 +172,8 @@ pub enum Frame<'a> {
     /// Takes the place of [`Session`](Self::Session) if the client's session is over. It also comes
     /// when the session ends during the connection.
     Closed {
-        /// The number of messages after those that the *resume* counts as received, if the service knows it.
+        /// The number of messages after those that the `Resume` frame counts as received, if the service
+        /// knows it.
         missed: Option<u64>,
         /// `left`, `expired`, `overflow`, `lost` or `unknown`.
         reason: &'a [u8],

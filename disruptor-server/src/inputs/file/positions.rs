@@ -41,8 +41,8 @@ pub(crate) fn import_positions(directory: &Path, input: &str, text: &[u8]) -> io
     Positions::new(directory, input, None).write(text)
 }
 
-/// Copies each input's positions from its local file into a *note*, a small value that is replicated with
-/// `stream`. This prepares a local pipeline for replication. Its inputs must have stopped already.
+/// Copies each input's positions from its local file into a note of `stream`. This prepares a local pipeline
+/// for replication. Its inputs must have stopped already.
 pub(crate) fn copy_positions_to_notes(
     directory: &Path,
     definition: &Definition,
@@ -78,9 +78,7 @@ fn note_name(input: &str) -> String {
 }
 
 impl Positions {
-    /// Chooses where the positions of the input named `input` are stored. A local pipeline passes `None` for
-    /// `replicated`, and uses a file below its `directory`. A replicated pipeline passes its stream, and uses
-    /// a *note*, a small value that is replicated with the stream.
+    /// A replicated pipeline passes its stream as `replicated`, and a local one passes `None`.
     pub(super) fn new(directory: &Path, input: &str, replicated: Option<&Stream>) -> Self {
         Self {
             file: directory.join("inputs").join(format!("{input}.json")),
@@ -134,8 +132,7 @@ impl Positions {
         }
     }
 
-    /// Stores the positions atomically: in a note of the stream if the pipeline is replicated, or else in a
-    /// file.
+    /// Stores the positions atomically.
     pub(super) fn store(&self, known: &AllKnown, progress: &Progress) -> Result<(), Stop> {
         let text = serde_json::to_vec(known).expect("it has only texts as keys");
         // This thread can outlive its pipeline, and a new pipeline can have the same name. Both arms keep a
@@ -164,8 +161,8 @@ impl Positions {
                 return Err(Stop::Asked);
             }
         }
-        // The witness is a marker which says that the file should exist, so remove it first. A failure is
-        // harmless, because the replicated positions take precedence.
+        // The witness says that the file should exist, so remove it first. A failure is harmless, because the
+        // replicated positions take precedence.
         let _ = files::remove_witness(&self.file).and_then(|()| fs::remove_file(&self.file));
         Ok(())
     }
@@ -184,7 +181,6 @@ impl Positions {
             files::sync_parent(directory)?;
         }
         files::replace(&self.file, &files::seal(text))?;
-        // The witness is an empty file beside `self.file`. It lets a reader notice if `self.file` gets lost.
         files::add_witness(&self.file);
         Ok(())
     }
