@@ -1,6 +1,4 @@
 //! What a stream has found to be wrong with its files, and what it has repaired by itself.
-//!
-//! A file is *torn* if a crash has left it half written. Damage is *definite* if no crash can explain it.
 
 use std::path::PathBuf;
 use std::sync::Mutex;
@@ -16,8 +14,8 @@ pub struct Damage {
     pub path: PathBuf,
     /// Names the file, the cause and the fix.
     pub message: String,
-    /// Whether a crash could have caused it, too. The file is one of two copies, and the stream uses the
-    /// other.
+    /// Whether a crash could have left the file half written. The file is one of two copies, and the stream
+    /// uses the other. Otherwise the damage is definite.
     pub may_be_torn: bool,
     /// Whether the disk has only failed to read a file beside the journals, so that the file may be intact.
     pub is_read_error: bool,
@@ -43,6 +41,7 @@ impl Error {
 /// The same on every Unix.
 const EIO: i32 = 5;
 
+/// A stream's record of its damage and its repairs.
 #[derive(Debug, Default)]
 pub(crate) struct Findings(Mutex<Found>);
 
@@ -60,16 +59,13 @@ impl Findings {
     /// Records `damage`, unless definite damage is already known. Only one `Damage` is kept.
     pub(crate) fn report(&self, damage: Damage) {
         let mut found = lock(&self.0);
-        // `record_scrub` uses this count to notice reports that arrive during a check of all files.
         found.reports += 1;
-        // `may_be_torn` means that a crash may merely have left the file half written.
         let has_definite_damage = found.damage.as_ref().is_some_and(|earlier| !earlier.may_be_torn);
         if !has_definite_damage {
             found.damage = Some(damage);
         }
     }
 
-    /// Reports the error if its cause is damage, and ignores any other error.
     pub(crate) fn report_if_damage(&self, error: &Error) {
         if let Some(damage) = error.damage() {
             self.report(damage);
@@ -85,8 +81,7 @@ impl Findings {
         lock(&self.0).reports
     }
 
-    /// Replaces the known damage with the result of a scrub, which is a check of the stream's files.
-    /// `reports_at_start` is the number of reports when the scrub began.
+    /// Replaces the known damage with the result of a scrub, unless a report has arrived since its start.
     pub(crate) fn record_scrub(&self, reports_at_start: u64, damage: Option<Damage>) {
         let mut found = lock(&self.0);
         let was_reported_during_scrub = found.reports != reports_at_start;

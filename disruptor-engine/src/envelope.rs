@@ -11,9 +11,6 @@
 //! Flag 128 has no field: it is [`Message::json`]. Numbers are little-endian. In an event with an id, 16
 //! reserved values of `version` encode a [`Mark`] instead of a version. The field `correlation` also holds
 //! the event's [attributes](crate::attributes).
-//!
-//! A *timer* is a stored event with a `due` time. Consumers don't receive it. At that time, the stream
-//! publishes its message again, as an ordinary event.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -105,7 +102,6 @@ impl<'a> Message<'a> {
     /// event's attributes are stored in the same field.
     pub fn correlation(self, correlation: &'a str) -> Self {
         match attributes::split(correlation) {
-            // An ordinary id.
             (None, correlation) => Self { correlation, ..self },
             // An id with the reserved prefix, as `Event::stored_correlation` returns. It contains attributes.
             (attributes @ Some(_), correlation) => Self { attributes, correlation, ..self },
@@ -161,13 +157,11 @@ impl<'a> Message<'a> {
         digest
     }
 
-    /// Returns the `Mark`, the metadata of the message's idempotency key, or `None` if it has no such key.
     fn mark(&self) -> Option<Mark> {
         // The key is stored in `id`, and its mark as a reserved value of `version`.
         if self.id.is_some() { Mark::from_version(self.version?) } else { None }
     }
 
-    /// Clears `version` if it holds no real version, but a `Mark`: the metadata of an idempotency key.
     pub(crate) fn without_mark(self) -> Self {
         if self.mark().is_some() { Self { version: None, ..self } } else { self }
     }
@@ -239,10 +233,8 @@ impl<'a> Message<'a> {
         Ok(())
     }
 
-    /// Returns the envelope's byte of flags.
     #[inline(always)]
     fn flags(&self) -> u8 {
-        // The attributes are stored in the field of the correlation id.
         let has_correlation_field = self.correlation.is_some() || self.attributes.is_some();
         flag_if(self.key.is_some(), KEY)
             | flag_if(self.id.is_some(), ID)
@@ -425,7 +417,6 @@ impl<'a> Event<'a> {
     /// Returns the names and values of the [attributes](Message::attributes), in the order in which they were
     /// added.
     pub fn attributes(&self) -> impl Iterator<Item = (&'a str, &'a str)> + use<'a> {
-        // The attributes are stored in the field of the correlation id.
         let encoded = self.message_if_has(CORRELATION).and_then(|message| message.attributes);
         encoded.into_iter().flat_map(attributes::pairs)
     }
@@ -501,13 +492,13 @@ impl<'a> Event<'a> {
         Some(u64::from_le_bytes(*time))
     }
 
-    /// Changes the time of a stored event.
     #[inline]
     pub(crate) fn set_time(stored: &mut [u8], nanos: u64) {
         stored[TIME_OFFSET..PLAIN_BYTES].copy_from_slice(&nanos.to_le_bytes());
     }
 
-    /// Whether a stored event is a timer, whose event is published later.
+    /// Whether a stored event is a timer: it has a `due` time, at which the stream publishes its message
+    /// again as an ordinary event. Consumers receive only that one.
     #[inline]
     pub(crate) fn is_timer(stored: &[u8]) -> bool {
         stored.get(FLAGS_OFFSET).is_some_and(|flags| flags & DUE != 0)
@@ -531,8 +522,7 @@ impl<'a> Event<'a> {
         // Take the payload and `is_json` from `self`, because `with_payload` or `with_json` may have replaced
         // the stored ones.
         let message = Message { payload: self.payload, is_json: self.is_json, ..message };
-        // If the event has an idempotency key, `version` holds internal metadata (a *mark*) rather than a
-        // real version. Hide that from the user.
+        // With an idempotency key, `version` holds a `Mark`, which the user must not see.
         message.without_mark()
     }
 
@@ -643,7 +633,6 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// Reads a length of 2 bytes, and that many bytes of UTF-8.
     pub(crate) fn text(&mut self) -> Option<&'a str> {
         str::from_utf8(self.text_bytes()?).ok()
     }

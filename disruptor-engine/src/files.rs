@@ -226,7 +226,6 @@ pub(crate) fn read_checksummed(path: &Path) -> Result<Option<Vec<u8>>, Error> {
         read => read.map_err(Error::io("read", path))?,
     };
     check_checksum(path, &bytes)?;
-    // Remove the checksum.
     bytes.drain(..4);
     Ok(Some(bytes))
 }
@@ -267,8 +266,7 @@ pub fn witness(path: &Path) -> PathBuf {
     path.with_extension("written")
 }
 
-/// Records that a file has been durably written, so that [`check_not_lost`] notices if the file is lost. The
-/// record is a *witness*: an empty file beside the written one.
+/// Gives a durably written file its witness, so that [`check_not_lost`] notices if the file is lost.
 ///
 /// Errors are ignored, and the witness isn't synced, because the next call recreates a missing witness.
 pub fn add_witness(path: &Path) {
@@ -278,8 +276,8 @@ pub fn add_witness(path: &Path) {
     }
 }
 
-/// Removes a file's witness: the empty file beside it, which shows that it was written. Call this before you
-/// remove or rename the file. Otherwise the file counts as lost.
+/// Removes a file's witness. Call this before you remove or rename the file. Otherwise the file counts as
+/// lost.
 ///
 /// # Errors
 /// Returns the OS error.
@@ -366,7 +364,6 @@ pub(crate) fn read_sequence(path: &Path) -> Result<Option<Sequence>, Error> {
     }
 }
 
-/// Returns all bytes of an open file.
 pub(crate) fn read_all(file: &File, path: &Path) -> Result<Vec<u8>, Error> {
     let length = file.metadata().map_err(Error::io("read the size of", path))?.len();
     let mut bytes = vec![0; length as usize];

@@ -1,8 +1,5 @@
 //! The rules that decide whether an agent or a stage is stuck, behind or failing. An engine's alert hook and
 //! the server's alerts share them, so they agree.
-//!
-//! A consumer's *backlog* is `Reading::waiting`: the events that it could handle now, because its upstream
-//! consumers have handled them. A *stall* is a time in which it has a backlog, but makes no progress.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -121,8 +118,8 @@ pub struct Reading {
     pub current: Option<u64>,
     /// The number of published events that aren't handled yet.
     pub lag: u64,
-    /// The number of lagging events that upstream consumers have already handled. The agent or stage is
-    /// responsible only for these events.
+    /// The backlog: the number of lagging events that upstream consumers have already handled. The agent or
+    /// stage is responsible only for these events.
     pub waiting: u64,
     /// How long the current call has been running.
     pub busy_for: Option<Duration>,
@@ -259,7 +256,6 @@ impl Tracker {
     /// Updates `stalled_since` for a new reading. Progress or an empty backlog ends a stall.
     fn track_stall(&mut self, reading: &Reading, now: Instant) {
         if reading.position != self.last.reading.position {
-            // The position has moved. End the stall, and reset what is tracked for each position.
             self.forget_errors_of_long_stall(reading, now);
             self.stalled_since = None;
             self.highest_begun_event = None;
@@ -294,7 +290,6 @@ impl Tracker {
     fn has_advanced_within_position(&self, reading: &Reading) -> bool {
         // If the consumer has failed at this position, a change of `current` may be just a retry.
         let has_failed = reading.errors != self.errors_before_position;
-        // `None` is less than any event.
         let has_begun_later_event = reading.current > self.highest_begun_event;
         has_begun_later_event && !has_failed
     }
@@ -330,7 +325,6 @@ impl Tracker {
     fn is_behind(&self, limits: &AlertLimits) -> bool {
         match limits.lag {
             Some(max_lag) => self.last.reading.lag > max_lag,
-            // `trend` returns `Some` only if the backlog has been too large for the last half minute.
             None => self.trend().is_some(),
         }
     }
@@ -339,14 +333,12 @@ impl Tracker {
     fn standstill(&self, limit: Duration) -> Option<(AlertReason, Duration)> {
         let stalled_for = self.stalled_since.map(|since| self.last.time - since);
         match (self.last.reading.busy_for, stalled_for) {
-            // The current call takes too long.
             (Some(busy_for), _) if busy_for >= limit => {
                 // If every retry hangs until a timeout, the stall is longer than any one call. Use the longer
                 // time, so that the alert can become critical.
                 let longer = busy_for.max(stalled_for.unwrap_or_default());
                 Some((AlertReason::Stuck, longer))
             }
-            // No call takes too long, but the consumer makes no progress.
             (_, Some(stalled_for)) if stalled_for >= limit => Some((AlertReason::Stalled, stalled_for)),
             _ => None,
         }
@@ -361,7 +353,6 @@ impl Tracker {
         let trend = self.last.trend_since(&self.samples[start]);
         // A consumer that makes no progress at all is reported as `Stalled` instead of `Behind`.
         let makes_progress = trend.speed > 0.0;
-        // A backlog is too large if the consumer needs `MAX_BACKLOG_TIME` or more to work it off.
         let backlog_limit = trend.speed * MAX_BACKLOG_TIME.as_secs_f64();
         let is_behind = makes_progress && self.least_backlog_since(start) as f64 >= backlog_limit;
         is_behind.then_some(trend)

@@ -1,12 +1,11 @@
-//! Rolls back everything that stores a sequence, in case the stream has lost its newest events. The stream's
-//! *history* is its events, and the history's *end* is the sequence after the last one.
+//! Rolls back everything that stores a sequence, in case the stream has lost its newest events.
 //!
 //! A sequence alone doesn't name an event. After a truncation, a restore, the rollback of a disk or a
 //! failover that loses events, new events get the sequences of the lost ones. A stream often can't tell that
-//! this has happened. But its events never change while it is open and leads, so it *adopts* its history
-//! whenever it begins to lead, before it accepts an event:
+//! this has happened. But its events never change while it is open and leads, so it rolls back to its end,
+//! the sequence after its last event, whenever it begins to lead, before it accepts an event:
 //!
-//! | holder of a sequence | what happens at the history's end |
+//! | holder of a sequence | what happens at the stream's end |
 //! |---|---|
 //! | a position, an outcome, a timer, a saved id | it is rolled back, if it lies beyond the end |
 //! | a consumer's snapshot | if it includes lost events, it is moved aside, and the consumer starts over |
@@ -14,14 +13,11 @@
 //! | a worker's lease | it names its run, and counts only for the events before that run's end |
 //!
 //! A consumer that stays ahead would skip the new events, so the stream doesn't open if such a consumer can't
-//! be rolled back. A standby doesn't adopt its history: its missing events come back from the leader
+//! be rolled back. A standby doesn't roll its consumers back: its missing events come back from the leader
 //! unchanged.
 //!
 //! Whatever outlives a lost event names the event by more than its sequence: readers, routes and resent dead
 //! letters by its time, and dead letters, backups and the index by a checksum.
-//!
-//! A group's *run* is a period in which it gave out leases. A `Named` is a named consumer. Groups and notes
-//! are stored as named consumers too: a note's value is its consumer's snapshot.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -49,8 +45,7 @@ pub(crate) fn roll_back(consumers: &Consumers, named: &Named, events: Range<Sequ
         saved::roll_back(consumers, named, events.end)?;
         named.cut(events)
     } else if named.is_note() && is_ahead(consumers, named, events.end) {
-        // A note is a value that is stored as a consumer's snapshot. `cut` would set aside a snapshot that is
-        // ahead of the events, and the note would lose its value.
+        // `cut` would set aside a snapshot that is ahead of the events, and the note would lose its value.
         move_note_back(named, events.end)
     } else {
         named.cut(events)
@@ -71,7 +66,6 @@ fn move_note_back(note: &Named, end: Sequence) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns the name under which users know a consumer or a group.
 fn reported_name(named: &Named) -> String {
     match named.name.strip_prefix(GROUP_PREFIX) {
         Some(group) => format!("{GROUP_STAGE_PREFIX}{group}"),
@@ -150,7 +144,6 @@ impl StreamCore {
                 // result. The error is still returned: the callers decide whether it matters.
                 group::roll_back_in_memory(self, named, end);
             }
-            // Tell replication that the group's saved state has changed.
             self.notes.announce_save();
         }
         rolled_back

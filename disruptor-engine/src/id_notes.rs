@@ -1,8 +1,7 @@
 //! The format of the notes that hold the ids of [`Options::keep_ids`](crate::Options::keep_ids).
 //!
 //! A note has an entry for each id, in the order of their events: the sequence (8 bytes), the length of the
-//! id (4), and the id. The *id window* is the number of recent events whose ids the stream remembers. These
-//! ids are spread over several notes, so that a save rewrites only the newest ids.
+//! id (4), and the id. The ids are spread over several notes, so that a save rewrites only the newest ids.
 
 use std::sync::Arc;
 
@@ -22,8 +21,7 @@ pub(crate) struct PlainId {
     pub(crate) id: Arc<str>,
 }
 
-/// Returns the name of the consumer that stores the note with this number. A *note* is a value that is stored
-/// as a consumer's snapshot.
+/// Returns the name of the consumer that stores the note with this number.
 pub(crate) fn name(number: usize) -> String {
     format!("{NAME_PREFIX}{number}")
 }

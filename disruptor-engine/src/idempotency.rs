@@ -1,9 +1,9 @@
 //! Idempotency keys: one key for all events of a request.
 //!
-//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …. Several requests can share a key as numbered *parts*.
-//! The events of part 3, for example, get `KEY-3`, `KEY-3/1`, …. An id alone is ambiguous, since `a/1` could
-//! also be the first event of the key `a/1`. So each event also has a [`Mark`]. The mark says how to parse
-//! the id, and whether more events follow under the same key.
+//! The events get the ids `KEY`, `KEY/1`, `KEY/2`, …. Several requests can share a key as numbered parts. The
+//! events of part 3, for example, get `KEY-3`, `KEY-3/1`, …. An id alone is ambiguous, since `a/1` could also
+//! be the first event of the key `a/1`. So each event also has a [`Mark`]. The mark says how to parse the id,
+//! and whether more events follow under the same key.
 
 use std::fmt::Write;
 
@@ -75,7 +75,6 @@ impl<'a> IdempotencyKey<'a> {
     /// is the event's place in that batch.
     pub(crate) fn of_event(self, index: usize, event_count: usize) -> Self {
         let is_last = index + 1 >= event_count;
-        // Another event follows each event but the last. `self.next` says what follows the whole batch.
         let next = if is_last { self.next } else { Next::Event };
         // A request may have several batches, so this batch needn't begin at index 0.
         let index_in_request = self.first_index.saturating_add(index as u32);
@@ -107,8 +106,7 @@ impl<'a> IdempotencyKey<'a> {
         buffer
     }
 
-    /// Returns the bits that are stored with an event beside its id. They say whether the id includes a part
-    /// and an index, and what follows the event.
+    /// Returns the mark, which says whether the id includes a part and an index, and what follows the event.
     pub(crate) fn mark(self) -> Mark {
         let has_part = if self.part.is_some() { HAS_PART } else { 0 };
         let has_index = if self.first_index > 0 { HAS_INDEX } else { 0 };
@@ -137,7 +135,6 @@ impl<'a> IdempotencyKey<'a> {
     }
 }
 
-/// Splits off the number after the last separator.
 pub(crate) fn split_number(id: &str, separator: char) -> Option<(&str, u32)> {
     let (rest, number) = id.rsplit_once(separator)?;
     Some((rest, number.parse().ok()?))

@@ -90,8 +90,7 @@ pub struct Context<'a, M: MessageType> {
 
 #[derive(Clone, Copy, Debug)]
 enum Input<'a> {
-    /// An in-memory message has no envelope. `Notes` has what the ring records beside its messages, such as
-    /// their roots. It is unrelated to a stream's notes.
+    /// An in-memory message has no envelope, so its root is in the ring's `Notes`.
     Memory(&'a Notes),
     Durable(Event<'a>),
 }
@@ -126,9 +125,7 @@ impl<'a, M: MessageType> Context<'a, M> {
         self.publish_when(message, Some(due))
     }
 
-    /// Publishes a message that the current one has caused. `due` is when to publish it, or `None` for now.
     fn publish_when(&mut self, message: M, due: Option<SystemTime>) -> Result<(), PublishError> {
-        // The new message inherits the current message's *root*: the first message in its chain of causes.
         let root = match &self.input {
             Input::Memory(notes) => Root::Sequence(notes.root(self.sequence)),
             Input::Durable(event) => {
@@ -176,8 +173,8 @@ impl<'a, M: MessageType> Context<'a, M> {
     #[cfg(feature = "tracing")]
     #[inline]
     pub(super) fn trace<R>(&mut self, agent: &str, handle: impl FnOnce(&mut Self) -> R) -> R {
-        /// An in-memory engine traces a message only if the sequence of its *root* is a multiple of this. The
-        /// root is the first message in its chain of causes, so a chain is traced whole or not at all.
+        /// An in-memory engine traces a message only if the sequence of its *root* is a multiple of this. So
+        /// a chain of causes is traced whole or not at all.
         const ROOTS_PER_TRACE: Sequence = 64;
         if !tracing::enabled!(tracing::Level::INFO) {
             return handle(self);

@@ -1,6 +1,4 @@
 //! Reports agents that are stuck, fall behind or keep failing.
-//!
-//! An agent can have several *workers*. An agent without workers counts as its own worker.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -95,7 +93,6 @@ impl Problems {
 }
 
 impl Probe {
-    /// Reads the status of each worker, and derives from it the input for the alert rules.
     fn read_workers(&self) -> Vec<Probed> {
         let statuses = self.source.statuses(&self.workers);
         let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
@@ -122,11 +119,9 @@ impl Probe {
             let now = Instant::now();
             for (worker, probed) in self.read_workers().into_iter().enumerate() {
                 let tracker = &mut trackers[worker];
-                // The tracker keeps earlier readings, because some rules depend on how they change over time.
                 tracker.record(probed.reading, now);
                 for violation in tracker.violations(&limits) {
                     let reason = violation.reason;
-                    // Report a problem only when it appears, and not again in each round while it lasts.
                     let is_new = problems.insert(worker, reason);
                     if is_new {
                         hook(&Alert { reason, agent: probed.status.clone(), latency: probed.recent_latency });

@@ -1,8 +1,4 @@
 //! An agent on a stream, as a task of the supervisor.
-//!
-//! A *control message* is an event in the stream that tells an agent to pause, resume, drain (end) or reload.
-//! The agent's *outputs* are the messages that it publishes. They wait in its *outbox* while the stream has
-//! no room. An agent may have several *workers*, and each worker's `Route` decides which messages it gets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +33,6 @@ pub(super) struct Setup<M: MessageType> {
     pub(super) shared: Arc<Shared>,
 }
 
-/// Runs one agent until the engine stops.
 pub(super) fn run<M: MessageType>(setup: Setup<M>, consumer: Consumer) {
     let settings = Arc::clone(&setup.settings);
     let progress = Arc::clone(&setup.shared.progress);
@@ -78,7 +73,6 @@ struct Durable<M: MessageType> {
     last_ended_pause: Option<Sequence>,
 }
 
-/// Returns the command in a control message if it is addressed to this agent.
 fn control_for(event: &Event<'_>, agent: &str) -> Option<Control> {
     if event.kind() == Some(control::KIND) { Control::for_agent(event.payload(), agent) } else { None }
 }
@@ -94,7 +88,6 @@ fn read_until_resume(reader: &mut Consumer, agent: &str) -> Result<bool, Failure
 }
 
 impl<M: MessageType> Durable<M> {
-    /// Carries out a control message, if it is for this agent.
     fn obey(&mut self, event: &Event<'_>) -> Taken {
         match control_for(event, &self.setup.settings.name) {
             Some(Control::Pause) => return self.pause_at(event.sequence),
@@ -135,7 +128,7 @@ impl<M: MessageType> Durable<M> {
         Ok(Taken::Skipped)
     }
 
-    /// Decodes the event into `self.message`. A failure halts the agent.
+    /// A failure halts the agent.
     #[inline]
     fn decode(&mut self, event: &Event<'_>) -> Result<(), Failure> {
         let sequence = event.sequence;
@@ -151,7 +144,6 @@ impl<M: MessageType> Durable<M> {
     #[inline]
     fn handle_new(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
         let progress = &self.setup.shared.progress;
-        // For a sample of the messages, record the time from the event's timestamp until now.
         if progress.handled().is_multiple_of(MESSAGES_PER_SAMPLE) {
             let latency = event.time().elapsed().unwrap_or_default();
             let sampled_messages = 1;
@@ -188,7 +180,6 @@ impl<M: MessageType> Durable<M> {
         catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
     }
 
-    /// Drops the agent after its handler has failed, and returns the failure for the supervisor.
     #[inline]
     fn fail_message(&mut self, reason: String) -> Failure {
         self.agent = None;
@@ -213,7 +204,6 @@ impl<M: MessageType> Task for Durable<M> {
         // Find those outputs in the stream, so that they aren't published twice.
         self.setup.output.prepare_start(&self.stream, position)?;
         let new_agent = self.agent.insert(self.setup.factory.make());
-        // An agent counts as stateful if it returns a snapshot.
         let has_state = new_agent.save().is_some();
         // If workers share messages by load, a replay could give a message to a different worker, and so
         // rebuild the wrong state. So such workers must be stateless.
@@ -242,7 +232,6 @@ impl<M: MessageType> Task for Durable<M> {
         self.setup.route.refuse_state_if_by_load(has_state)
     }
 
-    /// Tells the supervisor what to do next: stay paused, end, restart, or take a message.
     #[inline]
     fn begin(&mut self) -> Result<Plan, Failure> {
         self.setup.output.flush_outbox().map_err(|error| Failure::Wait(error.to_string()))?;
@@ -276,7 +265,6 @@ impl<M: MessageType> Task for Durable<M> {
         }
         self.decode(&event)?;
         self.is_decoded = true;
-        // Skip a message that the agent's filter drops, or that belongs to another worker.
         if !self.setup.route.takes(sequence, &self.message) {
             return Ok(Taken::Skipped);
         }

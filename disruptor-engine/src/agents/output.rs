@@ -4,10 +4,6 @@
 //! engine, the outputs of all messages before the stored position are already committed. Replaying those
 //! messages therefore publishes nothing. Outputs of later messages may already be in the journal. They are
 //! recognized by their ids, `agent/NAME/CAUSE/INDEX`.
-//!
-//! An output's *cause* is the sequence of the message that the agent was handling, and its *index* is its
-//! number among the outputs of that cause. Its *root* is the first message in the chain of causes. The
-//! *outbox* holds up to `outbox_capacity` outputs while the ring is full.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -43,9 +39,10 @@ pub(super) struct Output<M: MessageType> {
     outbox_capacity: usize,
     when_full: WhenFull,
     shared: Arc<Shared>,
-    /// The message that caused the agent's most recent output, or `NO_CAUSE`.
+    /// The cause of the agent's most recent output: the sequence of the message that it was handling, or
+    /// `NO_CAUSE`.
     cause: Sequence,
-    /// The number of messages that the agent has published for `cause` in this attempt.
+    /// The index of the next output among those of `cause` in this attempt.
     next_index: usize,
     /// The last message that failed, or `NO_CAUSE`.
     failed_cause: Sequence,
@@ -154,11 +151,8 @@ impl<M: MessageType> Output<M> {
         reason.replace(&PublishError::Full.to_string(), &with_fix)
     }
 
-    /// Publishes `message`, an output of the agent while it handles the message `cause`. `root` is the first
-    /// message in the chain of causes, and `due` delays the output.
-    ///
-    /// The output is skipped in a replay, or if an earlier attempt has published it. If the ring is full, it
-    /// waits in the outbox.
+    /// Publishes an output, unless this is a replay or an earlier attempt has published it. If the ring is
+    /// full, the output waits in the outbox.
     pub(super) fn publish(
         &mut self,
         cause: Sequence,
@@ -169,12 +163,10 @@ impl<M: MessageType> Output<M> {
         if self.is_replay {
             return Ok(());
         }
-        // The outputs of each cause are numbered from 0.
         if cause != self.cause {
             self.cause = cause;
             self.next_index = 0;
         }
-        // The publisher leaves the message in its `Option` after an error, so that it can go to the outbox.
         let mut message = Some(message);
         if !self.was_published_before() {
             self.publish_or_queue(&mut message, root, due)?;
@@ -183,7 +175,6 @@ impl<M: MessageType> Output<M> {
         Ok(())
     }
 
-    /// Whether an earlier attempt has already published the next output of the current cause.
     #[inline]
     fn was_published_before(&self) -> bool {
         let output = (self.cause, self.next_index);
@@ -249,7 +240,6 @@ impl<M: MessageType> Output<M> {
         if self.outbox.is_empty() { Ok(true) } else { self.publish_queued() }
     }
 
-    /// Publishes the outbox's messages in order. Returns false if the ring fills up first.
     fn publish_queued(&mut self) -> Result<bool, PublishError> {
         while let Some(mut queued) = self.outbox.pop_front() {
             let agent = Arc::clone(&self.agent);
@@ -348,7 +338,6 @@ impl<M: MessageType> Output<M> {
         self.has_lost_outputs && self.outbox.is_empty() && self.last_receipt.is_none()
     }
 
-    /// Forgets which outputs were published, and that some of them were lost.
     fn forget_outputs(&mut self) {
         self.has_lost_outputs = false;
         self.outputs_in_journal = None;
@@ -357,9 +346,7 @@ impl<M: MessageType> Output<M> {
         self.failed_output_count = 0;
     }
 
-    /// Searches the stream's journal for the outputs that this agent has published while it handled the
-    /// messages from `position` on. Returns each output's cause (the handled message) and its index among the
-    /// outputs of that cause.
+    /// Returns the cause and the index of each output in the journal whose cause is at or after `position`.
     fn find_outputs_in_journal(
         &self,
         stream: &StreamCore,

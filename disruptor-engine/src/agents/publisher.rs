@@ -1,8 +1,4 @@
 //! Publishing messages of the user's own type.
-//!
-//! While the ring is full, publishers wait for slots in two *lanes*, urgent and normal, which take turns. The
-//! lanes are *required* only once the engine has an urgent publisher or is stopping. Until then, publishers
-//! may bypass them. A stopping engine *closes* the lanes, which rejects all messages but those of its agents.
 
 use std::fmt;
 use std::sync::Arc;
@@ -71,14 +67,12 @@ impl<M: MessageType> TypedPublisher<M> {
                 memory.publish(message).map(Receipt::in_memory).ok_or(PublishError::Closed)
             }
             _ => {
-                // `publish_slowly` leaves its result in a field. Returning it would slow down the arm above.
                 self.publish_slowly(message);
                 self.slow_result.take().expect("just set")
             }
         }
     }
 
-    /// The slow path of `publish`, which leaves its result in `self.slow_result`.
     #[inline(never)]
     fn publish_slowly(&mut self, message: M) {
         self.slow_result = Some(self.publish_in_lane(message, Message::default()));
@@ -134,7 +128,6 @@ impl<M: MessageType> TypedPublisher<M> {
         } else {
             self.target.try_publish(self.lane, &mut message, Message::default())
         };
-        // A failed attempt leaves the message in its `Option`.
         result.map_err(|error| Refused { message: message.expect("it wasn't published"), error })
     }
 
@@ -189,7 +182,6 @@ impl<M: MessageType> TypedPublisher<M> {
                 let causation = cause.to_string();
                 let envelope = Message {
                     id: Some(&id),
-                    // `root` is the first message in the chain of causes.
                     correlation: Some(&root.text()),
                     causation: Some(&causation),
                     due: *due,
@@ -207,14 +199,11 @@ impl<M: MessageType> TypedPublisher<M> {
     /// Publishes a message from outside the engine, and blocks until a slot is free.
     fn publish_in_lane(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        // Publishers wait for slots in two lanes, urgent and normal, which take turns. The lanes are required
-        // only once the engine has an urgent publisher or is stopping.
         let may_skip_lanes = !lanes.are_required();
         if may_skip_lanes && let Target::Durable(stream) = target {
             // The stream waits for room by itself.
             return stream.publish(&message, envelope);
         }
-        // While the ring is full, each attempt leaves the message in its `Option`.
         let mut message = Some(message);
         lanes.retry_in_turn(*lane, || target.publish_if_room(lanes, *lane, &mut message, envelope))
     }
@@ -226,15 +215,12 @@ impl<M: MessageType> TypedPublisher<M> {
         envelope: Message<'_>,
     ) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        // Publishers wait for slots in two lanes, urgent and normal. The lanes are required only once the
-        // engine has an urgent publisher or is stopping.
         let may_skip_lanes = !lanes.are_required() && !lanes.is_closed();
         if may_skip_lanes && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target {
             let payload = (codec.encode)(buffer, &message).map_err(not_encoded)?;
             // The stream waits for room by itself.
             return publisher.publish_async(Message { payload, ..envelope }).await;
         }
-        // While the ring is full, each attempt leaves the message in its `Option`.
         let mut message = Some(message);
         let attempt = || target.publish_if_room(lanes, *lane, &mut message, envelope);
         lanes.retry_in_turn_async(*lane, attempt).await
@@ -325,7 +311,6 @@ impl<M> StreamPublisher<M> {
         if ends.is_empty() {
             return Ok(None);
         }
-        // Each payload starts where the previous one ends.
         let starts = [0].into_iter().chain(ends.iter().copied());
         let payloads = starts.zip(&ends).map(|(start, end)| Message::new(&bytes[start..*end]));
         self.publisher.publish_batch(payloads).map(Some)

@@ -1,7 +1,4 @@
 //! The state that an agent's thread shares with the engine, besides its progress.
-//!
-//! An *in-memory* agent is a stage of a ring, and a *durable* agent consumes a stream. A message is
-//! identified by its sequence.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -34,7 +31,6 @@ impl StatusSource {
     fn progress_status(&self, worker: &Shared) -> Status {
         match self {
             Self::Memory(monitor) => {
-                // Each worker is a stage of the ring.
                 let lag = monitor.stage(&worker.name).map_or(0, |stage| stage.backlog as Sequence);
                 // `end` is at least `lag`, so that `position` can't be negative.
                 let end = monitor.published().max(lag);
@@ -130,7 +126,6 @@ impl Shared {
         latency
     }
 
-    /// Records, for the status, how many of the agent's outputs are waiting to be published.
     pub(super) fn set_outbox_len(&self, messages: usize) {
         self.outbox_len.store(messages, Ordering::Relaxed);
     }
@@ -139,7 +134,6 @@ impl Shared {
         self.outbox_len.load(Ordering::Relaxed)
     }
 
-    /// Counts an output that was dropped because the agent's outbox was full.
     pub(super) fn count_dropped_output(&self) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
     }

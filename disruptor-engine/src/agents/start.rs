@@ -1,6 +1,4 @@
 //! Checks an engine's agents, and starts them.
-//!
-//! A *worker* is one thread of an agent. An agent without the option `workers` has one, under its own name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,12 +22,10 @@ use crate::{Consumer, Error, Options, Start, Stream};
 /// The state that each worker shares with the engine, by the worker's name.
 type SharedStates = BTreeMap<String, Arc<Shared>>;
 
-/// Creates the state that each worker of an engine in memory shares with the engine.
 fn shared_states(workers: &Workers, started: Instant) -> SharedStates {
     let mut states = BTreeMap::new();
     for (agent, names) in workers {
         for name in names {
-            // The last argument would stop the worker's consumer, but a worker in memory has none.
             states.insert(name.clone(), Arc::new(Shared::new(name, agent, started, None)));
         }
     }
@@ -59,7 +55,6 @@ fn open_consumers<M: MessageType>(
     Ok((consumers, slowest_position))
 }
 
-/// Creates the state that a durable worker shares with the engine.
 fn durable_state(worker: &str, agent: &str, started: Instant, consumer: &Consumer) -> Arc<Shared> {
     let shared = Arc::new(Shared::new(worker, agent, started, Some(consumer.stopper())));
     // A worker that resumes may have to replay earlier messages. Its reported lag leaves those out until its
@@ -78,7 +73,6 @@ struct InMemory {
 }
 
 impl InMemory {
-    /// Returns everything that one worker needs in order to run.
     fn setup<M: MessageType>(
         &self,
         settings: &Arc<Settings<M>>,
@@ -182,24 +176,19 @@ impl<M: MessageType> EngineBuilder<M> {
     /// Opens the stream, unless the user has, and starts a thread with a named consumer for each worker.
     fn start_durable(self, workers: &Workers) -> Result<Engine<M>, Error> {
         let started = Instant::now();
-        // `order` tells the stream which consumers wait for which, as set by the agents' option `after`.
         let has_order = self.settings().any(|agent| !agent.after.is_empty());
         let order = if has_order { Some(self.order(workers)) } else { None };
-        // `ring` is the capacity of the stream's queue, in events.
         let ring = self.ring.unwrap_or(self.stream_options.ring);
-        // `start` calls this function only if `durable` is set.
         let (log, codec) = self.durable.expect("checked before");
         let stream = match log {
             Log::Directory(directory) => Options { order, ring, ..self.stream_options }.open(directory)?,
             Log::Open(stream) => {
-                // `order` can't be applied to a stream that is already open.
                 refuse_option_after(&self.agents)?;
                 stream
             }
         };
 
         let mut engine = Engine::new(Backend::Durable(stream.clone(), codec), &self.agents);
-        // The CPU affinity and priority of each worker's thread, in the order of the loops below.
         let mut places = self.places.place_all_workers(&self.agents, workers)?.into_iter();
         for AgentOptions { settings, factory } in self.agents {
             let settings = Arc::new(settings);
@@ -232,12 +221,9 @@ impl<M: MessageType> EngineBuilder<M> {
         let slots = self.ring.unwrap_or(self.stream_options.ring);
         let (ring, mut pollers) =
             ring::open(slots, &self.memory_ring_settings, &self.order(workers), all_names)?;
-        // `notes` has metadata about the ring's messages, such as their publish times.
         let notes = Arc::clone(&ring.notes);
         let mut engine = Engine::new(Backend::Memory(ring), &self.agents);
-        // The CPU affinity and priority of each worker's thread, in the order of the loops below.
         let mut places = self.places.place_all_workers(&self.agents, workers)?.into_iter();
-        // `states` has what each worker shares with the engine, such as its progress.
         let states = shared_states(workers, notes.started);
         let in_memory = InMemory { slots, notes, upstream_states: self.upstream_states(workers, &states) };
 
@@ -295,7 +281,6 @@ impl<M: MessageType> EngineBuilder<M> {
         found
     }
 
-    /// Returns the names that the agent with this name has given to `after`.
     fn direct_upstream_agents<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
         self.settings().filter(move |agent| agent.name == name).flat_map(|agent| &agent.after)
     }
@@ -316,7 +301,6 @@ impl<M: MessageType> EngineBuilder<M> {
         Ok(workers)
     }
 
-    /// Checks an agent's options `urgent_first` and `after`.
     fn check_options(&self, agent: &Settings<M>, workers: &Workers) -> Result<(), Error> {
         let refuse = |problem: &str| Err(agent_error(&agent.name, problem));
         if agent.is_urgent_first && self.durable.is_some() {
@@ -341,7 +325,6 @@ impl<M: MessageType> EngineBuilder<M> {
 }
 
 impl<M: MessageType> Engine<M> {
-    /// Creates the handle through which a worker publishes messages to this engine.
     fn output(&self, settings: &Settings<M>, shared: &Arc<Shared>) -> Output<M> {
         Output::new(settings, self.publisher(), Arc::clone(shared))
     }
@@ -360,7 +343,6 @@ impl<M: MessageType> Engine<M> {
         let place_and_run = move || {
             // The send can't fail, because `spawn` is waiting for this result.
             let _ = report_placement.send(place.apply());
-            // The worker's status shows this thread's usage.
             shared.thread.measure_current_thread();
             run();
         };

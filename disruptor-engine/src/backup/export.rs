@@ -1,8 +1,4 @@
 //! Reads the parts of an open stream. Nothing here wakes an idle stream, or delays retention.
-//!
-//! The *copy* is the backup that is made from these parts. The stream's table of named consumers also has
-//! notes, which are saved states without a position, and consumer groups. It has *holds* too: positions that
-//! only keep retention from removing events.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -57,8 +53,8 @@ impl State {
         let first = stream.first_sequence()?;
         let core = Arc::clone(stream.core());
         let mut consumers = core.consumers.all();
-        // Leave out two entries that belong to this stream's replication: the consumer whose progress commits
-        // the events (the confirmer), and the note with the leader's decisions on retention.
+        // The confirmer and the note with the leader's decisions on retention belong to this stream's
+        // replication, so leave them out.
         consumers.retain(|named| !core.is_confirmer(named) && named.name != RETENTION_NOTE);
         // Consumers keep moving during the export, so a position that is read later may be further ahead. A
         // consumer must not be ahead of its upstream consumers in the backup, so read it before them.
@@ -94,7 +90,6 @@ impl State {
         Ok(self.next_progress().map(Part::Progress))
     }
 
-    /// Reads the next saved state, such as a consumer's snapshot.
     fn next_state(&mut self) -> Result<Option<SavedState>, Error> {
         while let Some(named) = self.unread_states.pop() {
             let Some(state) = self.load_state(&named)? else { continue };
@@ -115,7 +110,6 @@ impl State {
         // `group::saved::load` works for any consumer, and not only for groups.
         let Some((next, bytes)) = group::saved::load(&self.core.consumers, named)? else { return Ok(None) };
         let committed = self.core.signal.committed();
-        // A note is a value from `Stream::save_note`. It is stored like a consumer that has no position.
         let is_note = || named.position().is_none();
         // A state that is ahead of `committed` is damaged, unless it belongs to a group or is a note.
         let may_be_ahead = || named.is_group() || is_note();
@@ -137,8 +131,7 @@ impl State {
         None
     }
 
-    /// Reads a consumer's position, and its *outcomes*: the records of what it did with events, such as
-    /// rejecting them. Returns `None` if the backup gets no position for the consumer.
+    /// Returns `None` if the backup gets no position for the consumer.
     fn progress_of(&self, named: &Arc<Named>) -> Option<Progress> {
         // Leave out a consumer that was removed since the export began. Its position would never move in the
         // restored stream, and so would block retention there.
@@ -164,8 +157,7 @@ impl State {
         if named.is_group() {
             self.first_needed_by_group.get(&named.name).copied()
         } else if named.is_hold() {
-            // A hold is a position that likewise protects the events of some saved state. Which events that
-            // state needs isn't known here, so protect all of them.
+            // Which events a hold protects isn't known here, so protect all of them.
             Some(self.first)
         } else {
             Some(Sequence::MAX)
@@ -226,7 +218,6 @@ impl Events {
     /// Fails like [`Stream::dead_letters`].
     pub fn dead_letters(stream: &Stream, range: Range<Sequence>) -> Result<Self, Error> {
         let Some(letters) = DeadLetters::existing(stream.core())? else {
-            // The stream has no dead letters, so there is nothing to read.
             return Ok(Self { consumer: None, end: 0 });
         };
         Ok(Self::of(&letters.stream, range))

@@ -1,8 +1,6 @@
 //! Consumers that receive only the events of one key.
 //!
-//! The stream's index finds events by the hash of their key. A *hit* is an event that it has found, and may
-//! still have another key with the same hash. A consumer's field `next` is the sequence of its next event,
-//! and a `limit` is the sequence below which the consumer may read now.
+//! The index finds events by the hash of their key, so each hit's key is checked again.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -75,8 +73,8 @@ impl Consumer {
         self.skip_to_hit(limit)
     }
 
-    /// Moves to the next event that the index has found for the key (a *hit*), and loads that event. Returns
-    /// false if there is no hit below `limit`, after skipping the events that are known to lack the key.
+    /// Moves to the next hit, and loads that event. Returns false if there is no hit below `limit`, after
+    /// skipping the events that are known to lack the key.
     fn skip_to_hit(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &mut self.key_filter else { return Ok(true) };
         let Some(hit) = filter.hits.front().copied() else {
@@ -117,7 +115,6 @@ impl Consumer {
         self.look_up_hits(limit)
     }
 
-    /// Whether the next event is in the consumer's batch or, for a live consumer, in the stream's memory.
     #[inline]
     fn has_next_in_memory(&self) -> bool {
         self.batch.get(self.next).is_some() || (self.is_live && self.core.window.find(self.next).is_some())

@@ -1,8 +1,4 @@
 //! Finds a consumer's next batch, in memory or in the journal's files.
-//!
-//! The *window* is the stream's cache of recent batches. It is filled only while a consumer is *live*, which
-//! means that the consumer has caught up. A stream with a write-ahead log, such as Raft's, also has
-//! `unwritten`: the batches that are in that log but not yet in the journal.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,8 +12,7 @@ use crate::ConsumeError;
 const READ_BYTES: usize = 64 << 10;
 
 impl Consumer {
-    /// Marks the consumer as *live*: it has caught up, and waits for new events. While a consumer is live,
-    /// the journal's thread keeps new batches in memory, and syncs them at once.
+    /// While a consumer is live, the journal's thread keeps new batches in memory, and syncs them at once.
     pub(crate) fn go_live(&mut self) {
         if !self.is_live {
             self.is_live = true;
@@ -43,9 +38,8 @@ impl Consumer {
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // Two places in memory may have the batch. `unwritten` has the batches that aren't in the journal
-        // yet, and `window` caches recent batches that are. Search them in this order, so that a batch isn't
-        // missed if it moves to the journal during the search.
+        // Search `unwritten` before `window`, so that a batch isn't missed if it moves to the journal
+        // meanwhile.
         let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
         if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
             self.batch = batch;
@@ -55,7 +49,6 @@ impl Consumer {
         self.load_from_files()
     }
 
-    /// Loads a batch with the next event from the journal's files.
     fn load_from_files(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
         // Handle a read error only after the next two checks, which take precedence.
@@ -90,8 +83,6 @@ impl Consumer {
         self.read_batch()
     }
 
-    /// Closes the files after a failed read. If the cause is a damaged file, this also records the damage in
-    /// the stream's `findings`.
     fn note_read_error(&mut self, error: &ConsumeError) {
         self.file_reader = None;
         if let ConsumeError::Stream(error) = error {
@@ -113,7 +104,6 @@ impl Consumer {
         }
     }
 
-    /// Opens `file_reader` at the next event, unless it is already there.
     fn open_files(&mut self) -> Result<(), ConsumeError> {
         if self.file_reader.as_ref().is_some_and(|reader| reader.next_sequence() == self.next) {
             return Ok(());
@@ -128,7 +118,6 @@ impl Consumer {
         Ok(())
     }
 
-    /// Reads the next events from the journal's files into `batch`.
     fn read_batch(&mut self) -> Result<(), ConsumeError> {
         self.stop_being_live_if_far_behind();
         self.open_files()?;
@@ -149,8 +138,8 @@ impl Consumer {
                 }
             }
             // A replica must store either all events of a conditional append, or none. Those events share one
-            // *frame*, a record in the journal's files. But their frame looks like any other. So treat every
-            // frame alike: `join` tells replication to keep the frame's events together.
+            // frame, which looks like any other. So treat every frame alike: `join` tells replication to keep
+            // the frame's events together.
             let just_read = batch.end() - 1;
             batch.join(just_read..reader.frame_end());
         }

@@ -1,7 +1,4 @@
 //! Consumers: they read a stream from any sequence, and then follow it live.
-//!
-//! Here, a *batch* is a buffer of consecutive stored events. Some stored events are *timers*, which the
-//! stream publishes again when they are due. A consumer receives only that later event, and skips the timer.
 
 mod ahead;
 mod keyed;
@@ -83,8 +80,7 @@ pub struct Consumer {
     is_live: bool,
     /// Whether the consumer may take events straight from `batch`, without checking or updating any position.
     /// This requires that the consumer has no position of its own and no upstream consumer, and that all
-    /// events of a batch are committed. The last isn't so if commits wait for a replicating consumer, the
-    /// stream's *confirmer*.
+    /// events of a batch are committed. The last isn't so if the stream has a confirmer.
     may_use_fast_path: bool,
     pub(crate) named: Option<Arc<Named>>,
     /// The named consumer that must handle each event first. Set by [`Stream::consumer_after`].
@@ -131,14 +127,11 @@ impl Stream {
 }
 
 impl Consumer {
-    /// Creates a consumer without a name.
     pub(crate) fn new(core: Arc<StreamCore>, start: Start) -> Self {
         // A publisher may have let the sync of its events be delayed. Start that sync now, because this
         // consumer may want those events.
         core.hurry();
         Self {
-            // The fast path assumes that all events in `batch` are committed. That isn't so if commits wait
-            // for a replicating consumer, the confirmer.
             may_use_fast_path: !core.has_confirmer(),
             core,
             // A placeholder, until the first read works it out from `start`.
@@ -278,12 +271,10 @@ impl Consumer {
     /// Fails like [`next`](Self::next).
     pub async fn wait_async(&mut self) -> Result<bool, ConsumeError> {
         self.resolve_start()?;
-        // Asking for the next event marks the earlier ones as handled.
         self.confirm_unless_by_hand()?;
         if self.may_read_next() {
             return Ok(true);
         }
-        // The consumer has caught up, so ask the stream to sync new events at once and keep them in memory.
         self.go_live();
         Ok(self.core.signal.wait_async(|| self.wait_result(self.next)).await)
     }
@@ -307,7 +298,6 @@ impl Consumer {
     fn take_slowly(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<bool, ConsumeError> {
         loop {
             self.resolve_start()?;
-            // Asking for the next event marks the earlier ones as handled.
             self.confirm_unless_by_hand()?;
             if !self.may_read_next() && !wait(self) {
                 return Ok(false);
@@ -339,7 +329,6 @@ impl Consumer {
         Ok(())
     }
 
-    /// Sets `next` from `start`, unless an earlier call has done so.
     fn resolve_start(&mut self) -> Result<(), Error> {
         let Some(start) = self.start else { return Ok(()) };
         self.set_next_from(start)
@@ -377,16 +366,14 @@ impl Consumer {
         self.limit() > self.next
     }
 
-    /// Whether this consumer is the stream's confirmer: it replicates the events, and they are committed only
-    /// after it has handled them.
     fn is_confirmer(&self) -> bool {
         self.named.as_ref().is_some_and(|named| self.core.is_confirmer(named))
     }
 
     /// Returns the sequence below which events are readable, ignoring upstream consumers.
     fn readable_end(&self) -> Sequence {
-        // The *confirmer* is a consumer that must handle each event before the stream commits it. Waiting for
-        // the commit would deadlock, so the confirmer reads events as soon as they are synced to disk.
+        // Commits wait for the confirmer, so it would deadlock if it waited for them. It reads events as soon
+        // as they are synced.
         if self.reads_uncommitted || self.is_confirmer() {
             self.core.synced()
         } else {
@@ -421,7 +408,6 @@ impl Consumer {
     /// Waits until the next event can be read. Returns false at the deadline, or if the consumer is stopped
     /// or no more events will arrive.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> bool {
-        // The consumer has caught up, so ask the stream to sync new events at once and keep them in memory.
         self.go_live();
         let result_before_deadline = self.core.signal.wait(deadline, || self.wait_result(self.next));
         result_before_deadline.unwrap_or(false)
@@ -431,7 +417,6 @@ impl Consumer {
     /// it has only skipped events, such as timers.
     fn fetch_or_skip(&mut self) -> Result<bool, ConsumeError> {
         let old_next = self.next;
-        // With a key filter, first skip the events that are known not to have the key.
         let has_event_to_check = self.key_filter.is_none() || self.skip_to_key_candidate()?;
         if has_event_to_check && self.receive_or_skip_next()? {
             return Ok(true);
@@ -466,19 +451,16 @@ impl Consumer {
             || self.is_withheld_by_followed_consumer(sequence)
     }
 
-    /// Whether a consumer upstream of this named one has rejected or dead-lettered the event.
     #[inline]
     fn is_withheld_by_earlier_stage(&self, sequence: Sequence) -> bool {
         self.named.as_ref().is_some_and(|named| named.withheld_by(sequence).is_some())
     }
 
-    /// Whether this named consumer has rejected or dead-lettered the event itself.
     #[inline]
     fn has_given_up(&self, sequence: Sequence) -> bool {
         self.named.as_ref().is_some_and(|named| named.has_exception(sequence))
     }
 
-    /// Whether the followed consumer, or one upstream of it, has rejected or dead-lettered the event.
     #[inline]
     fn is_withheld_by_followed_consumer(&self, sequence: Sequence) -> bool {
         let Some(followed) = &self.followed else { return false };
@@ -495,7 +477,6 @@ impl Consumer {
         Ok(())
     }
 
-    /// Whether this is a named consumer that has confirmed exactly the events below `end`.
     fn has_confirmed_up_to(&self, end: Sequence) -> bool {
         self.named.as_ref().is_some_and(|named| named.position() == Some(end))
     }

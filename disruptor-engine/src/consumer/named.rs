@@ -1,7 +1,4 @@
 //! What only a named consumer can do: store its position, reject events, and save its state.
-//!
-//! An event's *outcome* says what the consumer did with it. Only the *exceptions* are stored: the outcomes of
-//! the events that the consumer has rejected or dead-lettered.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -28,8 +25,7 @@ pub(crate) struct LastEvent<'a> {
 }
 
 impl Consumer {
-    /// Marks the received events as handled, as [`done`](Self::done) does. Does nothing after
-    /// `confirm_by_hand`, because the user then calls `done`.
+    /// Does nothing after `confirm_by_hand`, because the user then calls `done`.
     pub(super) fn confirm_unless_by_hand(&mut self) -> Result<(), Error> {
         if self.confirms_by_hand { Ok(()) } else { self.done() }
     }
@@ -111,11 +107,8 @@ impl Consumer {
         Err(Error::TooManyOutcomes)
     }
 
-    /// Drops from `named.exceptions` the outcomes of events that retention has removed.
     fn prune_expired_outcomes(&self, named: &Named) -> Result<(), Error> {
         let first = self.core.first_sequence()?;
-        // Pruning rewrites a file. `guard` refuses the write if this stream is closed and its directory may
-        // have a new owner.
         self.core.consumers.fence.guard(|| lock(&named.exceptions).prune_below(first))
     }
 

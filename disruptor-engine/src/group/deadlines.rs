@@ -1,8 +1,8 @@
 //! When the leases and delays of a group's events end.
 //!
-//! The events of a pull share a deadline. Each deadline has a count and a list of its events, and an ack only
-//! lowers the count. A list may therefore have *stale* entries: events that have another deadline by now, or
-//! none. The methods that read a list detect those by asking `deadline_of` for an event's present deadline.
+//! The events of a pull share a deadline, and an ack only lowers that deadline's count. Its list may
+//! therefore have stale entries, which readers detect by asking `deadline_of` for an event's present
+//! deadline.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -37,12 +37,9 @@ impl Deadlines {
         list.push(sequence);
     }
 
-    /// Records that one event no longer has the deadline `until`. `deadline_of` returns an event's present
-    /// deadline.
     pub(super) fn decrement(&mut self, until: Millis, deadline_of: impl Fn(Sequence) -> Option<Millis>) {
         let Entry::Occupied(mut entry) = self.0.entry(until) else { panic!("no event is due at {until}") };
         let Due { count, list } = entry.get_mut();
-        // Lower only `count`. The event stays in `list`, as a stale entry.
         *count -= 1;
         if *count == 0 {
             entry.remove();
@@ -58,11 +55,10 @@ impl Deadlines {
         }
     }
 
-    /// Returns the events whose time is up, in order. `deadline_of` returns an event's present deadline.
+    /// Returns the events whose time is up, in order.
     pub(super) fn due(&self, now: Millis, deadline_of: impl Fn(Sequence) -> Option<Millis>) -> Vec<Sequence> {
         let mut due = Vec::new();
         for (until, Due { list, .. }) in self.0.range(..=now) {
-            // `list` may still have events whose deadline has since changed or been removed.
             due.extend(list.iter().copied().filter(|sequence| deadline_of(*sequence) == Some(*until)));
         }
         // An event that has left a deadline and come back to it is listed twice.

@@ -1,15 +1,9 @@
 //! Decides which event goes to which worker. This module does no I/O, and reads no clock.
 //!
-//! The dispatcher lists the *open* events: those that the group has read from the stream, but hasn't
-//! finished. Every other event below the frontier is finished. The dispatcher keeps two invariants:
+//! It keeps two invariants:
 //!
 //! - All leased events with the same key belong to one lease.
 //! - Among events with the same key, an event is leased only together with all earlier open events.
-//!
-//! The *frontier* is the first event that the group hasn't read. A *pull* is a worker's request for events,
-//! and a lease is the number under which one pull holds its events. The worker answers each event with an
-//! *ack* (handled), a *nack* (try again later) or a *reject* (make it a dead letter). A key is *free* while
-//! none of its events is leased.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -26,7 +20,6 @@ pub(super) use super::deadlines::Millis;
 const FIRST_BACKOFF_MILLIS: Millis = 1_000;
 const MAX_BACKOFF_MILLIS: Millis = 300_000;
 
-/// Returns the delay after this many failures. Each failure after the first makes it four times as long.
 fn backoff(failures: u32) -> Millis {
     let factor = 4_u64.saturating_pow(failures.saturating_sub(1));
     FIRST_BACKOFF_MILLIS.saturating_mul(factor).min(MAX_BACKOFF_MILLIS)
@@ -144,7 +137,8 @@ pub(super) struct Delivery {
     pub(super) key: Option<u64>,
 }
 
-/// What a worker reports about an event.
+/// What a worker reports about an event: it is handled (ack), must be tried again later (nack), becomes a
+/// dead letter (reject), or needs more time.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Report<'a> {
     Ack,
@@ -162,6 +156,8 @@ pub(super) enum Report<'a> {
     },
 }
 
+/// Holds the open events: those that the group has read, but hasn't finished. Every other event below the
+/// frontier is finished.
 #[derive(Debug, Default)]
 pub(super) struct Dispatcher {
     /// The first event that the group hasn't read.
@@ -192,7 +188,6 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Records that an event was added to the dispatcher, has changed its state, or was finished.
     #[inline(always)]
     fn record(&mut self, sequence: Sequence) {
         // The events from `base_frontier` on were still unread when the recording began. They need no record,
@@ -222,7 +217,6 @@ impl Tally {
         }
     }
 
-    /// Moves an event from the count of its old phase to that of its new one.
     #[inline(always)]
     fn update(&mut self, old: Phase, new: Option<Phase>) {
         if let Some(count) = self.counter_for(old) {
@@ -270,7 +264,6 @@ impl Dispatcher {
         self.open.iter().map(|(sequence, entry)| (*sequence, entry.state))
     }
 
-    /// Returns the state of an open event.
     pub(super) fn state(&self, sequence: Sequence) -> Option<State> {
         self.open.get(&sequence).map(|entry| entry.state)
     }
@@ -289,7 +282,6 @@ impl Dispatcher {
         changed_and_still_open.chain(newly_read)
     }
 
-    /// Adds an event to `open`, where it stays until it is finished. `key` is the hash of the event's key.
     pub(super) fn add(&mut self, sequence: Sequence, key: Option<u64>, state: State) {
         let replaced = self.open.insert(sequence, Entry { key, state });
         assert!(replaced.is_none(), "event {sequence} is open already");
@@ -301,7 +293,6 @@ impl Dispatcher {
         self.update_indexes(sequence, key, old_phase, Some(state.phase));
     }
 
-    /// Adds an event to its key's queue, which is sorted by sequence. `hash` is the hash of the key.
     #[inline]
     fn add_to_key(&mut self, sequence: Sequence, hash: u64) {
         let key = self.keys.entry(hash).or_default();
@@ -315,7 +306,6 @@ impl Dispatcher {
         key.enqueue(sequence);
     }
 
-    /// Changes the state of an open event.
     fn set_state(&mut self, sequence: Sequence, new: State) {
         let entry = self.open.get_mut(&sequence).expect("the event is open");
         let (key, old_phase) = (entry.key, entry.state.phase);
@@ -348,7 +338,6 @@ impl Dispatcher {
         }
     }
 
-    /// Moves an event from its old deadline to its new one.
     #[inline(always)]
     fn update_deadline(&mut self, sequence: Sequence, old: Option<Millis>, new: Option<Millis>) {
         if old == new {
@@ -362,19 +351,17 @@ impl Dispatcher {
         }
     }
 
-    /// Updates `keys`, and the set of events that are `ready` for delivery, after an event with a key has
-    /// changed its phase. `hash` is the hash of the key. `new` is `None` if the event is finished.
+    /// Updates `keys` and `ready` after an event with a key has changed its phase.
     #[inline(always)]
     fn update_key(&mut self, sequence: Sequence, hash: u64, old: Phase, new: Option<Phase>) {
         let key = self.keys.get_mut(&hash).expect("the key has an open event");
-        // A key is free while no worker has any of its events. Only then can its first event be in `ready`.
-        // Take that event out, and decide again after the update.
+        // Only a free key has its first event in `ready`. Take that event out, and decide again after the
+        // update.
         if key.is_free() {
             self.ready.remove(&key.queue[0]);
         }
         key.update(sequence, old, new);
         let Some(&first) = key.queue.front() else {
-            // All events of the key are finished.
             self.keys.remove(&hash);
             return;
         };
@@ -383,7 +370,6 @@ impl Dispatcher {
         }
     }
 
-    /// Gives a waiting event to a worker.
     pub(super) fn lease(&mut self, sequence: Sequence, lease: u64, until: Millis) -> Delivery {
         let Entry { key, state } = self.open.get_mut(&sequence).expect("the event is open");
         let key = *key;
@@ -447,7 +433,6 @@ impl Dispatcher {
             self.counts.filtered += 1;
             self.finish(sequence);
         } else {
-            // The event waits for another pull.
             let deliveries = state.deliveries - 1;
             self.set_state(sequence, State { phase: Phase::Waiting, deliveries, ..state });
         }
@@ -516,8 +501,7 @@ impl Dispatcher {
         }
     }
 
-    /// Applies the report of the worker that has the event. `lease` and `is_acked_late` are the fields of
-    /// `state.phase`, which is `Leased`.
+    /// Applies the report of the worker that has the event.
     #[inline]
     fn report_within_lease(
         &mut self,
@@ -532,8 +516,6 @@ impl Dispatcher {
                 let phase = Phase::Leased { lease, until, is_acked_late };
                 self.set_state(sequence, State { phase, ..state });
             }
-            // An earlier worker has already acked the event, and that ack is counted. The event stayed leased
-            // only so that no other worker would get the later events of its key.
             _ if is_acked_late => self.finish(sequence),
             Report::Ack => self.acknowledge(sequence),
             Report::Nack { now, delay, reason } => self.fail(sequence, state, now, delay, reason),
@@ -593,7 +575,6 @@ impl Dispatcher {
         self.set_state(sequence, State { phase, failures, ..state });
     }
 
-    /// Whether an earlier event with the same key is open.
     fn has_earlier_event_of_same_key(&self, sequence: Sequence) -> bool {
         let Some(hash) = self.open[&sequence].key else { return false };
         self.keys[&hash].queue[0] != sequence
@@ -638,8 +619,6 @@ impl Dispatcher {
         for &sequence in &due {
             let state = self.open[&sequence].state;
             match state.phase {
-                // An earlier worker has already acked the event, and that ack is counted. The event stayed
-                // leased only so that no other worker would get the later events of its key.
                 Phase::Leased { is_acked_late: true, .. } => self.finish(sequence),
                 // The event has already waited for the whole lease, so it needs no backoff.
                 Phase::Leased { .. } => {
@@ -675,7 +654,6 @@ impl Dispatcher {
         *self = Self::new(to, counts, self.attempts);
     }
 
-    /// Returns how many events below `end` the group hasn't read.
     fn unread_below(&self, end: Sequence) -> u64 {
         (end - self.frontier).max(0).unsigned_abs()
     }

@@ -1,5 +1,4 @@
-//! Reads a consumer group's events, and caches the batches that contain its *open* events: those that the
-//! group has read, but hasn't finished.
+//! Reads a consumer group's events, and caches the batches that contain its open events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -99,7 +98,6 @@ fn load_nearby(consumer: &mut Consumer, sequence: Sequence) -> Result<(), Consum
     load(consumer, sequence)
 }
 
-/// Whether the event is among the `MAX_GAP_EVENTS` events that follow a consumer's batch.
 fn is_shortly_after(batch: &Batch, sequence: Sequence) -> bool {
     let end = batch.end();
     let is_loaded = end > 0;
@@ -151,12 +149,10 @@ impl Events {
     /// If a cached batch contains this event, returns the batch's end, which is its key in the cache.
     #[inline]
     fn end_of_cached_batch(&self, sequence: Sequence) -> Option<Sequence> {
-        // A batch's end is the sequence after its last event, so find the first end above `sequence`.
         let (end, batch) = self.batches_by_end.range(sequence + 1..).next()?;
         if batch.first() <= sequence { Some(*end) } else { None }
     }
 
-    /// Loads and caches the batch of an event that the group reads for the first time, and reads ahead.
     #[inline]
     fn load_new(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
         load(&mut self.new_reader, sequence)?;
@@ -165,7 +161,6 @@ impl Events {
         Ok(&self.new_reader.batch)
     }
 
-    /// Loads and caches the batch of an event that the group reads again.
     #[inline]
     fn load_again(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
         if let Err(error) = load_nearby(&mut self.rereader, sequence) {

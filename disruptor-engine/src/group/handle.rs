@@ -1,9 +1,7 @@
 //! The public handle of a consumer group.
 //!
-//! A pull works in *rounds*. Each round leases some events, the *offers*, under the group's lock, and then
-//! asks the pull's filter about each one without the lock. An offer that the worker doesn't get is
-//! *declined*. A `lease` is the number that identifies a pull. The *version* of the group's state rises with
-//! each change.
+//! A pull works in rounds. Each round leases some events under the group's lock, and then asks the pull's
+//! filter about each one without the lock.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -133,8 +131,7 @@ struct Pull {
 }
 
 impl Pull {
-    /// Whether the pull should try to lease more events, in another *round*. `declined` has the events that
-    /// the last round leased, but that the pull's filter didn't take.
+    /// `declined` is from the last round.
     fn wants_another_round(&self, declined: &Declined) -> bool {
         if declined.has_stopped || self.taken.len() >= self.max {
             return false;
@@ -234,15 +231,13 @@ impl Group {
             return Ok(pulled);
         }
         if let Err(error) = self.0.commit() {
-            // The worker gets no events, so give them back to the group.
             self.undo(&pulled);
             return Err(error);
         }
         Ok(pulled)
     }
 
-    /// Leases up to `max` events that `choose` takes. This works in *rounds*: each round leases some events,
-    /// and then asks `choose` about them. This doesn't save the state.
+    /// Leases up to `max` events that `choose` takes. This doesn't save the state.
     fn lease_chosen(
         &self,
         max: usize,
@@ -291,7 +286,6 @@ impl Group {
             // Another thread may have saved that state. `pull_with` then saves again, to correct the file.
             pull.version_with_declined = Some(version_after_leasing);
         }
-        // End the leases of the declined events. The `failed` ones become dead letters.
         if let Some(lease) = pull.lease {
             self.0.take_back(lease, &declined.undelivered);
         }
@@ -389,8 +383,6 @@ impl Group {
         self.give_back(sequences, lease, None, reason)
     }
 
-    /// Gives events back to the group after a failed attempt, and returns the sequences that were ignored.
-    /// Without a `delay`, each event waits for its backoff.
     fn give_back(
         &self,
         sequences: &[Sequence],

@@ -1,9 +1,9 @@
 //! The number that identifies a pull.
 //!
 //! A lease has 53 bits, which JavaScript reads exactly. The upper 24 are the id of its
-//! [run](super::stored::Run), the period in which the group handed it out. The rest is either a counter, or
-//! the range of events that the pull delivered. If a crash makes the group forget a delivery, such a *range
-//! lease* still proves which events the worker has got. So its pull needn't wait for the disk.
+//! [run](super::stored::Run). The rest is either a counter, or the range of events that the pull delivered.
+//! If a crash makes the group forget a delivery, such a range lease still proves which events the worker has
+//! got. So its pull needn't wait for the disk.
 
 use std::ops::Range;
 
@@ -21,15 +21,13 @@ const RUN_SHIFT: u32 = FIRST_BITS + LENGTH_BITS + 1;
 
 const _: () = assert!(RUN_BITS + RUN_SHIFT == f64::MANTISSA_DIGITS);
 
-/// Returns a lease number that consists of `run` and `counter`. `run` is the id of the group's current `Run`.
 pub(super) fn counted(run: u64, counter: u64) -> u64 {
     // The bit `IS_RANGE` marks the leases from `of_range`. The counter wraps around, so it never sets that
     // bit.
     run << RUN_SHIFT | (counter % IS_RANGE)
 }
 
-/// Returns a lease number that encodes the range `events`, or `None` if the range is empty or has more than
-/// 256 events. `run` is the id of the group's current `Run`.
+/// Returns `None` if the range is empty or has more than 256 events.
 pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
     const MAX_EVENTS: Sequence = 1 << LENGTH_BITS;
     let count = events.end - events.start;
@@ -39,7 +37,6 @@ pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
     let last_offset = (count - 1).cast_unsigned();
     // Only the low bits of the first sequence fit into a lease.
     let first = events.start.cast_unsigned() % (1 << FIRST_BITS);
-    // From the high bits to the low: `run`, the flag `IS_RANGE`, `first`, `last_offset`.
     Some(run << RUN_SHIFT | IS_RANGE | first << LENGTH_BITS | last_offset)
 }
 
@@ -52,7 +49,6 @@ pub(super) fn covers(lease: u64, sequence: Sequence) -> bool {
     if lease & IS_RANGE == 0 {
         return false;
     }
-    // Unpack the two fields that `of_range` has packed.
     let low_bits_of_first = (lease >> LENGTH_BITS) % (1 << FIRST_BITS);
     let last_offset = lease % (1 << LENGTH_BITS);
     // The lease has only the low bits of the range's first sequence, so subtract modulo `1 << FIRST_BITS`.

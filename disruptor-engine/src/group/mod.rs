@@ -13,11 +13,6 @@
 //! | `events` | reads and caches events |
 //! | `saved` | saves and loads the state with its changes |
 //! | `stored` | the stored format |
-//!
-//! A group's *frontier* is the first event that it hasn't read. Its *open* events are those before the
-//! frontier that aren't finished. Its *head* is its state apart from the open events. A *run* is a period in
-//! which the group hands out leases, and each lease names its run. *Sealing* a run at a sequence makes its
-//! leases count only for the events before that sequence.
 
 mod deadlines;
 mod dispatcher;
@@ -131,8 +126,6 @@ fn start_sequence(core: &StreamCore, start: Start) -> Result<Sequence, GroupErro
 /// is the sequence that was saved with `state`, and limits the result.
 pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
     let (head, open) = stored::decode(state, end, SystemTime::now())?;
-    // `open` lists the unfinished events. If there are none, the group needs its first unread event,
-    // `frontier`.
     Some(open.first().map_or(head.frontier, |(sequence, _)| *sequence))
 }
 
@@ -140,7 +133,6 @@ pub(crate) fn stored_position(end: Sequence, state: &[u8]) -> Option<Sequence> {
 fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError> {
     let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
     let mut is_found = false;
-    // Read from the oldest letter on, and stop at the first one of this group.
     letters.read_while(0, |letter| {
         let group_of_letter = letter.consumer.strip_prefix(GROUP_STAGE_PREFIX);
         is_found = group_of_letter == Some(name);
@@ -185,7 +177,6 @@ fn read_state(
     let saved_state = saved::load(&core.consumers, consumer)?;
     let (head, open_events) = match (saved_state, consumer.position()) {
         (Some((saved_end, bytes)), _) => {
-            // The events from `end` on count as unread.
             let end = roll_back_to.map_or(saved_end, |new_end| saved_end.min(new_end));
             let decoded = stored::decode(&bytes, end, SystemTime::now());
             let reason = "a newer version wrote this group, or its format is invalid";
@@ -296,7 +287,6 @@ impl Stream {
             None => add_new(core, &mut loaded, name, options, start)?,
         };
         drop(loaded);
-        // For a new group, this is the first save.
         shared.change_durably(|state| {
             change(state);
             Ok(())

@@ -1,9 +1,4 @@
 //! The part of a group that all its handles share: locking, saving and waking.
-//!
-//! A group's *frontier* is the first event that it hasn't read. An event is *open* once it is read, until it
-//! is finished, and the *dispatcher* tracks the open events. A group stores its state and its position as a
-//! named consumer, `named`. With the option `after`, a group *follows* another, *upstream* consumer, and
-//! reads only the events that this one has handled.
 
 use std::future::poll_fn;
 use std::ops::Range;
@@ -93,7 +88,6 @@ impl Summary {
         self.info.waiting = figures.open.waiting;
     }
 
-    /// Whether a lease or a delay has run out.
     fn has_expired(&self) -> bool {
         self.next_due.is_some_and(|due| due <= Instant::now())
     }
@@ -154,8 +148,7 @@ struct StoredPosition {
     checked_at: Instant,
 }
 
-/// How far a saved state has read, and in which run. A run has a random id, which is part of its leases. It
-/// ends when the group is rewound, the stream is closed, or the leader changes.
+/// How far a saved state has read, and in which run.
 #[derive(Clone, Copy, Debug)]
 struct SavedFrontier {
     run: u64,
@@ -305,7 +298,6 @@ impl Shared {
             for (sequence, reason) in events {
                 state.dispatcher.report(*sequence, lease, Report::Reject { reason });
             }
-            // The reports only mark the events as failed. `refresh` writes their dead letters.
             state.refresh()
         })
     }
@@ -355,7 +347,6 @@ impl Shared {
                 // A blocked group has no room to read the new events, and nothing else to deliver.
                 info.is_blocked = readable > 0 && !summary.has_room && !summary.has_ready;
             }
-            // The upstream consumer is missing.
             None => {
                 let after = info.options.after.clone().unwrap_or_default();
                 info.problem = Some(GroupError::NoUpstream { after }.to_string());
@@ -395,7 +386,6 @@ impl Shared {
     /// Blocks until the group may be ready, or until the deadline.
     pub(super) fn wait(&self, deadline: Option<Instant>) {
         let (_waiting, next_due) = self.begin_waiting();
-        // The end of the next lease or delay may make an event available.
         let wake_up = if is_earlier(next_due, deadline) { next_due } else { deadline };
         self.core.signal.wait_until(wake_up, || self.has_news(next_due));
     }
@@ -405,7 +395,6 @@ impl Shared {
         let (_waiting, next_due) = self.begin_waiting();
         let mut timer = next_due.map(|due| Delay::new(due.saturating_duration_since(Instant::now())));
         let mut news = pin!(self.core.signal.wait_until_async(|| self.has_news(next_due)));
-        // Wait for the news or for the timer, whichever comes first.
         poll_fn(|context| {
             if news.as_mut().poll(context).is_ready() {
                 return Poll::Ready(());
@@ -425,9 +414,8 @@ impl Shared {
     pub(super) fn try_range_lease(&self, old_lease: u64, offers: &[Offer]) -> Option<u64> {
         let confirmed = lock(&self.saving).last_confirmed?;
         let events = range_if_new_without_keys(offers)?;
-        // A crash may set the group back to `confirmed`, the last state that the replicas have confirmed.
-        // That state must accept the new lease. It does so only if the lease has the state's `run` id, and
-        // the events are near the state's `frontier` (its first unread event).
+        // A crash may set the group back to `confirmed`, which must then accept the new lease. It does so
+        // only if the lease is from the same run, and the events are near its frontier.
         let is_same_run = lease::run_of(old_lease) == confirmed.run;
         let is_near = events.end <= confirmed.frontier + MAX_UNSAVED_EVENTS;
         if !is_same_run || !is_near {
@@ -547,7 +535,6 @@ impl Shared {
 
     /// Makes retention keep the events from `position` on. Call this before saving a state that needs them.
     fn retain_events_from(&self, position: Sequence) -> Result<(), Error> {
-        // Retention goes by the position of `self.named`, the consumer that stands for this group.
         let are_retained = self.named.position().is_some_and(|first_kept| first_kept <= position);
         if are_retained {
             return Ok(());

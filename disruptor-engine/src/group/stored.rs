@@ -1,9 +1,6 @@
 //! The stored format of a group's state. `docs/reference/formats.md` describes it.
 //!
-//! The *frontier* is the first sequence that the group hasn't read from the stream. An event below it is
-//! *open* until it is finished, as by an acknowledgement. A group's state is a `Head`, followed by one
-//! *entry* for each open event: its sequence and its `State`. The *dispatcher* holds the open events in
-//! memory, and measures their deadlines on a clock of its own, in milliseconds.
+//! A state is a `Head`, followed by the sequence and the `State` of each open event.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -43,8 +40,6 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Begins a run, a period in which a group hands out leases.
-    ///
     /// `is_rerun` is true if the group may already have dead letters from an earlier run.
     pub(super) fn new(is_rerun: bool) -> Self {
         Self { id: fastrand::u64(1..1 << lease::RUN_BITS), is_rerun }
@@ -70,8 +65,7 @@ pub(super) struct Head {
     pub(super) frontier: Sequence,
 }
 
-/// Adds `run`, a period in which the group handed out leases, to the runs that have ended: `sealed_runs`.
-/// Afterwards, their leases count only for events below `end`.
+/// Adds `run` to `sealed_runs`. Afterwards, their leases count only for events below `end`.
 pub(super) fn seal(sealed_runs: &mut Vec<SealedRun>, run: Run, end: Sequence) {
     let is_sealed = sealed_runs.iter().any(|sealed| sealed.id == run.id);
     if !is_sealed {
@@ -157,7 +151,6 @@ impl Encoder {
         }
     }
 
-    /// Returns the index of a state, if it has been written.
     fn index_of(&self, state: State) -> Option<u64> {
         match self.previous_state {
             // Neighbouring ranges often have the same state, which then needn't be looked up.
@@ -181,7 +174,7 @@ impl Encoder {
         self.previous_state = Some((state, index));
     }
 
-    /// Appends an *extension*: an extra record with a kind and two values. It is laid out like an empty range
+    /// Appends an extension, which is a record with a kind and two values. It is laid out like an empty range
     /// of events followed by a state.
     fn put_extension(&mut self, kind: u64, [first_value, second_value]: [u64; 2]) {
         let (gap, length) = (0, 0);
@@ -282,7 +275,6 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    /// Reads the next part: a range of events with their state, or an *extension*, a record with other data.
     fn take_part(&mut self) -> Option<Part> {
         let [gap, length, index] = take(&mut self.rest)?;
         // Each distinct state is stored once, and ranges refer to it by its `index` in `self.states`. An
@@ -301,8 +293,7 @@ impl Decoder<'_> {
         Some(Part::Events(events, state))
     }
 
-    /// Reads an *extension*: an extra record with a kind and two values. It is laid out like the five fields
-    /// of an event's state, and leaves two of them unused.
+    /// An extension is laid out like the five fields of an event's state, and leaves two of them unused.
     fn take_extension(&mut self) -> Option<Part> {
         let [_, first_value, second_value, kind, _] = take(&mut self.rest)?;
         // An extension uses up an index, as a state does. This placeholder keeps later states at their
@@ -362,7 +353,6 @@ fn take_head(rest: &mut &[u8]) -> Option<(Head, u64)> {
 /// `retry_of` is passed in, because it is stored separately.
 fn take_state(rest: &mut &[u8], elapsed: Millis, retry_of: Option<u32>) -> Option<State> {
     let [phase, lease, time_left, deliveries, failures] = take(rest)?;
-    // The deadline `until` is what remains of the stored `time_left`.
     let until = time_left.saturating_sub(elapsed);
     let phase = match phase {
         WAITING => Phase::Waiting,
@@ -384,7 +374,7 @@ pub(super) fn hash(state: &[u8]) -> u64 {
     XxHash64::oneshot(0, state)
 }
 
-/// Encodes how a group's state differs from the *base*, an earlier state with the hash `base_hash`.
+/// Encodes how a group's state differs from its base, which has the hash `base_hash`.
 ///
 /// - `outdated` lists the events whose state in the base no longer applies.
 /// - `new_state` comes from `encode`. It has the current `Head`, but only the new and changed events.
@@ -412,7 +402,6 @@ pub(super) fn merge(state: &[u8], changes: &[u8]) -> Option<Vec<u8>> {
     let time = time_of_save(new_state)?;
     let no_limit = Sequence::MAX;
     let (head, new_entries) = decode(new_state, no_limit, time)?;
-    // `head.frontier` is the first unread event, so drop the old entries from there on.
     let (_, old_entries) = decode(state, head.frontier, time)?;
     let unchanged = old_entries.into_iter().filter(|(sequence, _)| outdated.binary_search(sequence).is_err());
     let open: BTreeMap<_, _> = unchanged.chain(new_entries).collect();
@@ -437,7 +426,6 @@ fn decode_changes(expected_hash: u64, mut changes: &[u8]) -> Option<(Vec<Sequenc
     Some((outdated, changes))
 }
 
-/// Returns when an encoded state was saved.
 fn time_of_save(mut state: &[u8]) -> Option<SystemTime> {
     let [_format, saved_at] = take(&mut state)?;
     UNIX_EPOCH.checked_add(Duration::from_millis(saved_at))

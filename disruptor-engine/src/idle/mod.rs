@@ -1,7 +1,6 @@
 //! Decides when streams go idle, and how many streams may be active at the same time.
 //!
-//! A stream is *active* unless it is idle. For a short time after it has become active, it also counts as
-//! *waking*. The numbers of active and of waking streams are limited separately.
+//! The numbers of active and of waking streams are limited separately.
 
 mod alarms;
 
@@ -61,7 +60,8 @@ struct Admission {
     full_since: Option<Instant>,
 }
 
-/// Counts a stream as active until this value is dropped.
+/// Counts a stream as active, which means not idle, until this value is dropped. For a short time at first,
+/// the stream also counts as waking.
 #[derive(Debug)]
 pub(crate) struct Permit {
     policy: IdlePolicy,

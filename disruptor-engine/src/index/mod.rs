@@ -5,10 +5,6 @@
 //! belongs to one segment, and is removed after that segment. Runs that are missing, damaged or stale are
 //! rebuilt.
 //!
-//! A run has two kinds of *records*. An *entry* locates one event that has a key. A *block* stands for
-//! consecutive events, and is for lookups by time. A *frame* is a batch of events in a segment, with one
-//! checksum. A `Tail` gives read access to the journal.
-//!
 //! The index has its own files because a database such as `redb` would add to the binary, keep a file open
 //! for each pipeline, sync a second log, and delete entries one by one for retention.
 //!
@@ -119,8 +115,8 @@ fn matches_journal(run: &Run, tail: &Tail, first: Sequence) -> Result<bool, Erro
     Ok(frame_checksum(tail, run)? == Some(run.frame_checksum))
 }
 
-/// Returns the runs (index files) in `directory` that match the journal, and removes the other files. `first`
-/// is the journal's oldest event. A file that can't be read is skipped, and stays.
+/// Returns the runs in `directory` that match the journal, and removes the other files. A file that can't be
+/// read is skipped, and stays.
 fn read_runs(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Run>, Error> {
     let mut runs = Vec::new();
     for path in paths_in(directory).unwrap_or_default() {
@@ -140,7 +136,6 @@ fn read_runs(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Run>,
 /// Returns a number that is the same for runs of similar size. The runs of each class are about
 /// `MERGE_FACTOR` times as large as those of the class below.
 fn size_class(run: &Run) -> u32 {
-    // `ilog` panics on 0, so `max(1)` puts the smallest runs into class 0.
     (run.record_count() / MIN_TIER_RECORDS).max(1).ilog(MERGE_FACTOR)
 }
 
@@ -162,8 +157,8 @@ fn remove_overlaps(directory: &Path, mut runs: Vec<Run>) -> Vec<Run> {
 }
 
 impl Index {
-    /// Loads the runs (index files) that match the journal, and removes the other files. A file that can't be
-    /// read is skipped, and stays.
+    /// Loads the runs that match the journal, and removes the other files. A file that can't be read is
+    /// skipped, and stays.
     pub(crate) fn load(directory: PathBuf, tail: &Tail, memory: &Account) -> Result<Self, Error> {
         let first = tail.first_sequence()?;
         // Put all runs into `runs_after_gap` at first, the newest first. `adopt_adjacent_runs` below moves
@@ -213,7 +208,7 @@ impl Index {
     /// # Errors
     /// Returns `Err` if the journal can't be read, and `Ok(Err)` if the index can't be written.
     pub(crate) fn extend(&mut self, tail: &Tail, limit: Sequence) -> Result<io::Result<()>, Error> {
-        // If the index has a gap, with intact runs (index files) after it, stop where they begin.
+        // If the index has a gap, with intact runs after it, stop where they begin.
         let oldest_run_after_gap = self.runs_after_gap.last();
         let gap_end = oldest_run_after_gap.map_or(Sequence::MAX, |run| run.first);
         // Read on from the end of the index. The frame of the last indexed event is only a hint that speeds
@@ -257,8 +252,8 @@ impl Index {
         Ok(Ok(()))
     }
 
-    /// Merges the index of the current journal segment into one run (an index file). Then adds `event`, the
-    /// first event of the next segment.
+    /// Merges the index of the current journal segment into one run. Then adds `event`, the first event of
+    /// the next segment.
     fn end_segment_and_add(&mut self, tail: &Tail, event: &[u8], location: EventLocation) -> io::Result<()> {
         // A run belongs to one segment, so the buffer must be written first.
         self.flush(tail)?;
@@ -267,7 +262,6 @@ impl Index {
         Ok(())
     }
 
-    /// Counts the buffer's memory against the budget.
     fn reserve_buffer_memory(&mut self) {
         let held = self.buffered_entries.capacity() * size_of::<Entry>()
             + self.buffered_blocks.capacity() * size_of::<Block>();
@@ -278,7 +272,6 @@ impl Index {
         self.buffered_entries.len() + self.buffered_blocks.len() >= MAX_BUFFERED_RECORDS
     }
 
-    /// Adds the next event to the buffer.
     #[inline]
     fn add(&mut self, event: &[u8], location: EventLocation) {
         let relative_sequence = (self.buffer.end - self.buffer.first) as u32;
@@ -302,10 +295,7 @@ impl Index {
         self.buffered_entries.push(Entry { hash, relative_sequence, offset, length, checksum });
     }
 
-    /// Indexes the event for lookups by time: it joins the last `Block`, or begins a new one. A block stands
-    /// for consecutive events that take up about `BLOCK_BYTES` of the journal.
-    ///
-    /// `frame_offset` is the byte offset, in the journal segment, of the frame that holds the event.
+    /// Indexes the event for lookups by time. `frame_offset` is the offset of its frame in the segment.
     #[inline]
     fn index_time(&mut self, event: &[u8], relative_sequence: u32, frame_offset: u32) {
         // `max_time` is a running maximum over the whole buffer. So the blocks are sorted by `max_time`, even
@@ -327,8 +317,8 @@ impl Index {
         }
     }
 
-    /// Writes the buffer as a run (an index file). If that closes a gap in the index, the runs after the gap
-    /// go back into use. Then merges the newest runs if there are enough of them.
+    /// Writes the buffer as a run. If that closes a gap in the index, the runs after the gap go back into
+    /// use. Then merges the newest runs if there are enough of them.
     fn flush(&mut self, tail: &Tail) -> io::Result<()> {
         // Every event is in a block, so a buffer without blocks is empty.
         if !self.buffered_blocks.is_empty() {
@@ -341,10 +331,7 @@ impl Index {
         self.merge_similar_runs()
     }
 
-    /// Writes the buffer to a new index file, and returns the `Run` that describes the file.
     fn write_buffer(&mut self, tail: &Tail) -> io::Result<Run> {
-        // Store the checksum of the journal frame that has the buffer's last event. With it, a later load can
-        // tell whether the file still matches the journal.
         let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
         let run = Run {
             // There is no checksum if the segment is gone, or the frame can't be read.
@@ -366,7 +353,6 @@ impl Index {
         Ok(run)
     }
 
-    /// Appends a run (an index file) to `runs`, and begins an empty buffer after it.
     fn push_run(&mut self, run: Run) {
         // Even an empty buffer must say where the last indexed event is in the journal, because indexing
         // continues from there. So `..run` keeps `segment` and `last_frame`.
@@ -374,14 +360,13 @@ impl Index {
         self.runs.push(run);
     }
 
-    /// Puts `runs_after_gap` back into use, once the index has filled the gap before them.
     fn adopt_adjacent_runs(&mut self) {
         while let Some(run) = self.runs_after_gap.pop_if(|run| run.first == self.buffer.end) {
             self.push_run(run);
         }
     }
 
-    /// Merges the newest runs (index files) into one, if at least `MERGE_FACTOR` of them are mergeable.
+    /// Merges the newest runs into one, if at least `MERGE_FACTOR` of them are mergeable.
     fn merge_similar_runs(&mut self) -> io::Result<()> {
         // A merge makes the last run larger, so older, larger runs may then be mergeable with it.
         while let Some(last) = self.runs.last() {
@@ -396,7 +381,6 @@ impl Index {
         Ok(())
     }
 
-    /// Merges all runs of the newest segment into one.
     fn merge_newest_segment(&mut self) -> io::Result<()> {
         let Some(last) = self.runs.last() else { return Ok(()) };
         let count = self.runs.iter().rev().take_while(|run| run.segment == last.segment).count();

@@ -3,8 +3,8 @@
 //!
 //! Runs aren't synced. A power failure can therefore damage a run, and the checksums detect the damage.
 //!
-//! A run has a *head*, and then *records*: first its entries, then its blocks. The records are stored in
-//! *pages*, each with a checksum. A *frame* is a batch of events in the journal's segment, with one checksum.
+//! A run has a head, and then records: first its entries, then its blocks. The records are stored in pages,
+//! each with a checksum.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, ErrorKind, Write};
@@ -42,7 +42,6 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Returns the sort key.
     pub(super) fn order(&self) -> u64 {
         u64::from(self.hash) << 32 | u64::from(self.relative_sequence)
     }
@@ -244,7 +243,6 @@ impl Run {
 
 /// Writes the entries of all runs in their sort order, with sequences relative to `first`.
 fn merge_entries(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
-    // There is one cursor for each run that has entries left.
     let mut cursors = Vec::new();
     for source in 0..readers.len() {
         if let Some(at_first_entry) = Cursor::read(readers, source, 0, first)? {
@@ -263,13 +261,11 @@ fn merge_entries(readers: &mut [RunReader], first: Sequence, writer: &mut RunWri
     Ok(())
 }
 
-/// Returns the index of the cursor whose entry sorts first, or `None` if there are no cursors.
 fn index_of_least(cursors: &[Cursor]) -> Option<usize> {
     (0..cursors.len()).min_by_key(|index| cursors[*index].entry.order())
 }
 
-/// Copies the blocks (the records for lookups by time) of all `readers` to `writer`, in order. `first` is the
-/// first sequence of the merged run.
+/// `first` is the first sequence of the merged run.
 fn join_blocks(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
     let mut max_time = 0;
     for reader in readers {
@@ -349,7 +345,6 @@ impl RunReader {
     /// Reads a page into the cache, and verifies its checksum. After a failure, no page counts as cached.
     fn load_page(&mut self, page: u32) -> io::Result<()> {
         self.cached_page = None;
-        // The last page may have fewer than `PAGE_RECORDS` records.
         let remaining_records = self.run.record_count() - page * PAGE_RECORDS;
         let length = remaining_records.min(PAGE_RECORDS) as usize * RECORD_BYTES;
         self.page_bytes.resize(length + CHECKSUM_BYTES, 0);
@@ -398,7 +393,6 @@ impl RunReader {
     /// Returns the first block with an event at or after this time. The run must have such an event.
     pub(super) fn block_at(&mut self, time: u64) -> io::Result<Block> {
         let is_reached = |record| Block::from_record(record).max_time >= time;
-        // The records of the blocks follow those of the entries.
         let first_block = self.run.entry_count;
         let last_block = self.run.record_count() - 1;
         // `search` excludes its upper bound, and returns that bound if nothing matches. So the result is the

@@ -1,9 +1,4 @@
 //! Lookups in the index. They return candidates, which the caller then reads from the journal.
-//!
-//! A `Run` is an index file for consecutive events of one segment. The *buffer* holds the same data in memory
-//! for the newest events. An *entry* locates one event that has a key. A *block* stands for consecutive
-//! events, and is for lookups by time. A *frame* is a batch of events in a segment. A *hit* is only a
-//! candidate, because two keys can have one hash.
 
 use std::io;
 use std::ops::Range;
@@ -23,7 +18,7 @@ pub(crate) enum Direction {
     NewestFirst,
 }
 
-/// An event whose key has the requested hash.
+/// An event whose key has the requested hash. It is only a candidate, because two keys can have one hash.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hit {
     pub(crate) sequence: Sequence,
@@ -65,7 +60,6 @@ impl KeySearch {
         self.hits.extend(found.take(hits_left).map(|entry| Hit::new(buffer, entry)));
     }
 
-    /// Adds the hits in a run's file.
     fn scan_run(&mut self, run: &Run, directory: &Path) -> io::Result<()> {
         let range = self.range_within(run);
         let has_enough = self.hits.len() == self.max_hits;
@@ -125,7 +119,6 @@ impl Index {
         // Entries store only the low 32 bits of the hash.
         let hash = hash(key.as_bytes()) as u32;
         let mut search = KeySearch { hash, range, direction, max_hits, hits: Vec::new() };
-        // `runs` are the index's files, the oldest first. The newest events are only in the buffer.
         match direction {
             Direction::OldestFirst => {
                 for run in &self.runs {
@@ -143,11 +136,8 @@ impl Index {
         Ok(search.hits)
     }
 
-    /// Finds the first block (a stretch of consecutive events) with an event at or after this time, and
-    /// returns where that block starts in the journal.
+    /// Returns where the first block with an event at or after this time starts in the journal.
     pub(crate) fn find_time(&self, time: u64) -> io::Result<Option<BlockStart>> {
-        // The `runs` are the index's files, the oldest first. The newest events are only in the buffer. The
-        // `max_time` of a run or block is the latest event time so far in that run.
         let (run, block) = match self.runs.iter().find(|run| run.max_time >= time) {
             Some(run) => (run, Some(run.open(&self.directory)?.block_at(time)?)),
             None => (&self.buffer, self.buffered_blocks.iter().copied().find(|block| block.max_time >= time)),
@@ -168,8 +158,7 @@ pub(crate) struct HitReader {
 }
 
 impl HitReader {
-    /// Returns the stored event of a hit, which is read directly at its offset in the segment. `tail` gives
-    /// read access to the journal.
+    /// Returns the stored event of a hit, which is read directly at its offset in the segment.
     pub(crate) fn read(&mut self, tail: &Tail, hit: &Hit) -> Result<&[u8], ConsumeError> {
         let is_open = self.segment.as_ref().is_some_and(|segment| segment.number() == hit.segment);
         if !is_open {

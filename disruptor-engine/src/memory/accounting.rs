@@ -1,8 +1,4 @@
 //! Counts the reservations of a budget, and decides which ones to grant.
-//!
-//! Each purpose (`Use`) has a *share* of the budget. A reservation's *owners* are its pipeline and its
-//! client, and it counts in full against each. A reservation that must wait gets a *ticket*, a number that
-//! rises with each waiter.
 
 use std::collections::{BTreeMap, HashMap};
 use std::task::Waker;
@@ -127,7 +123,7 @@ impl Usage {
     }
 }
 
-/// The pipeline and the client that a reservation counts against.
+/// The pipeline and the client that a reservation counts against, in full against each.
 pub(super) type Owners = [Option<u64>; 2];
 
 /// The change of a reservation from one size to another.
@@ -148,7 +144,8 @@ pub(super) struct Accounting {
     /// The number of bytes that each owner has reserved for each purpose. Owners without reserved bytes have
     /// no entry.
     held: HashMap<(u64, Use), usize>,
-    /// The waiters for each purpose, keyed by ticket, so that the oldest waiter comes first.
+    /// The waiters for each purpose, keyed by a ticket that rises with each waiter, so that the oldest comes
+    /// first.
     waiters: [BTreeMap<u64, (Resize, Waker)>; USES.len()],
     last_ticket: u64,
     last_shortages: [Option<Instant>; USES.len()],
@@ -291,7 +288,6 @@ impl Accounting {
         }
     }
 
-    /// Grants the waiting reservations that fit, for one purpose after the other.
     fn grant_waiters(&mut self) {
         for share in &USES {
             self.grant_waiters_for(share.purpose);
@@ -314,7 +310,6 @@ impl Accounting {
         }
     }
 
-    /// Returns the ticket and the resize of the oldest waiter whose ticket is at least `min_ticket`.
     fn first_waiter_from(&self, purpose: Use, min_ticket: u64) -> Option<(u64, Resize)> {
         let (ticket, (resize, _)) = self.waiters[purpose as usize].range(min_ticket..).next()?;
         Some((*ticket, *resize))

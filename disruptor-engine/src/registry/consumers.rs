@@ -1,9 +1,7 @@
 //! The named consumers of a stream, by their names.
 //!
-//! The table also has three kinds of entries that use a consumer's files, each marked by a prefix of its
-//! name. A *note* is a saved state without a position. A *group* is a consumer group, which may keep its
-//! latest changes in a note of its own. A *hold* is a position that only keeps retention from removing
-//! events. A *save* is one write of an entry's saved state.
+//! The table also has notes, groups and holds, which use a consumer's files. A prefix of the name marks each
+//! kind.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -73,7 +71,6 @@ impl Consumers {
         }
         // Consumers from an earlier opening of this stream may still exist. Make their writes fail.
         let fence = Arc::new(Fence::take_over(stream));
-        // Opening a consumer needs the other fields, so build `Self` with an empty table first.
         let empty = Self {
             directory,
             fence,
@@ -94,7 +91,6 @@ impl Consumers {
         Ok(Self { by_name: RwLock::new(by_name), ordered, ..empty })
     }
 
-    /// Opens the consumers that `order` names, each with its upstream consumers, and adds them to `by_name`.
     fn open_ordered(&self, order: &str, by_name: &mut ByName) -> Result<(), Error> {
         for (name, upstream_names) in order::read(order)? {
             check_name(&name)?;
@@ -105,7 +101,6 @@ impl Consumers {
         Ok(())
     }
 
-    /// Opens the consumers that have a directory and aren't in `by_name` yet, and adds them to it.
     fn open_remaining(&self, by_name: &mut ByName) -> Result<(), Error> {
         let directory = &self.directory;
         for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
@@ -157,8 +152,6 @@ impl Consumers {
         if let Some(consumer) = self.get(name) {
             return Ok(consumer);
         }
-        // `open_named` creates files. `fence.guard` refuses to run it if the stream's directory may have a
-        // new owner.
         let consumer = Arc::new(self.fence.guard(|| self.open_named(name, Vec::new()))?);
         // Lock `by_name` only now, because it must not be held while waiting for the disk.
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
@@ -250,7 +243,6 @@ impl Consumers {
         self.get(consumer)?.outcome(sequence)
     }
 
-    /// Returns all named consumers.
     pub(crate) fn all(&self) -> Vec<Arc<Named>> {
         self.read().values().cloned().collect()
     }
@@ -318,7 +310,6 @@ impl Consumers {
         removal
     }
 
-    /// Takes a consumer out of `by_name`.
     fn forget(&self, removed: &Named) {
         let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
         by_name.remove(&removed.name);

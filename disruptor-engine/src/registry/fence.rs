@@ -3,8 +3,6 @@
 //! While a stream is open, the journal's lock excludes other owners. After the stream is closed, its
 //! consumers may still store their progress. They may do so only until another owner opens the stream, which
 //! replaces the token in the file `owner`.
-//!
-//! An *owner* is one opening of the stream, in this process or another. Its *token* is a random number.
 
 use std::fs::{File, TryLockError};
 use std::os::unix::fs::FileExt;
@@ -15,7 +13,8 @@ use std::{io, thread};
 
 use crate::Error;
 
-/// The file in a stream's directory that holds the token.
+/// The file in a stream's directory that holds the token: a random number for one opening of the stream, in
+/// this process or another.
 const OWNER_FILE: &str = "owner";
 
 /// How long [`fence_off`] waits for a write in progress, and how often it checks.

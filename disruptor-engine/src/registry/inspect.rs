@@ -1,8 +1,4 @@
 //! Finds damage in a consumer's files, and replaces them with those of another replica.
-//!
-//! A consumer's directory has these files. `position` holds two copies of its position, which are written in
-//! turn. `outcomes` lists the events that it has rejected or dead-lettered. Its saved state is in `snapshot`,
-//! or, for a group and its changes, in the two files `SLOTS`, which are written in turn too.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -16,7 +12,7 @@ use crate::{Damage, Error, files};
 /// example, outcomes are synced before their position is stored, so they are read after it.
 const FILES: [&str; 5] = [SNAPSHOT, SLOTS[0], SLOTS[1], POSITION, OUTCOMES];
 
-/// What is wrong with a consumer's small files.
+/// What is wrong with a consumer's small files, which are all but its snapshot.
 #[derive(Debug)]
 pub(super) enum Flaw {
     /// One of two copies is unreadable, so the consumer may be one save behind.
@@ -123,8 +119,7 @@ impl ConsumerFiles {
 
     /// Replaces the files of the saved state in a consumer's directory, and removes those that `self` lacks.
     fn write_state(&self, directory: &Path) -> Result<(), Error> {
-        // A witness file records that a snapshot was written, so that a missing snapshot is noticed. Remove
-        // it first, because the loop below may remove the snapshot on purpose.
+        // Remove the witness first, because the loop below may remove the snapshot on purpose.
         files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", directory))?;
         for name in [SNAPSHOT, SLOTS[0], SLOTS[1]] {
             let path = directory.join(name);
@@ -136,7 +131,6 @@ impl ConsumerFiles {
         Ok(())
     }
 
-    /// Reads those of the named files that exist.
     fn read_existing(directory: &Path, names: &[&str]) -> Result<Self, Error> {
         let mut found = Vec::new();
         for name in names {
@@ -170,14 +164,13 @@ impl ConsumerFiles {
         if let Some(flaw) = self.find_flaw_in_slots(directory) {
             return Some(flaw);
         }
-        // `POSITION` holds two records, which are written in turn. `Torn` means that one is unreadable.
         if record::has_lost_a_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
     }
 
     /// Returns a flaw if `OUTCOMES`, the file that lists rejected and dead-lettered events, has lost records.
     fn find_flaw_in_outcomes(&self, directory: &Path, position_file: &[u8]) -> Option<Flaw> {
-        // `last_exception` is the last such event below the consumer's position. Its record has reached the
-        // disk, so the file must be readable up to there. A crash may have torn later records.
+        // The record of the last exception below the position has reached the disk, so the file must be
+        // readable up to there. A crash may have torn later records.
         let last_exception = record::last_exception(position_file)?;
         let reason = match self.get(OUTCOMES) {
             None => "is missing",
@@ -187,7 +180,6 @@ impl ConsumerFiles {
         Some(lost(directory, OUTCOMES, reason))
     }
 
-    /// Checks the two files in `SLOTS`, to which a state is saved in turn.
     fn find_flaw_in_slots(&self, directory: &Path) -> Option<Flaw> {
         let copies = SLOTS.map(|name| self.get(name).unwrap_or_default());
         let damaged_index = slots::find_damaged(copies)?;
@@ -213,7 +205,6 @@ fn write_file(path: &Path, contents: &[u8]) -> Result<(), Error> {
     files::replace(path, contents).map_err(Error::io("replace", path))
 }
 
-/// Removes a file durably, if it exists.
 fn remove_file(path: &Path) -> Result<(), Error> {
     if !path.exists() {
         return Ok(());

@@ -1,14 +1,4 @@
 //! One named consumer: its position, its outcomes and its saved state.
-//!
-//! | term | meaning |
-//! |---|---|
-//! | exception | An event that the consumer has rejected or dead-lettered. Only these outcomes are stored |
-//! | note | It is stored as the saved state of a consumer that has no position |
-//! | changes | A note with what has changed in a consumer group since its whole state was saved |
-//! | slots | Two files to which a group's state or changes are saved in turn. They aren't a ring's slots |
-//! | witness | An empty file beside a file. If that file goes missing, the witness shows that it existed |
-//! | fence | It makes writes fail once the stream has been closed and then opened again |
-//! | findings | The stream's record of damaged files |
 
 use std::mem;
 use std::ops::Range;
@@ -174,7 +164,6 @@ impl Named {
         self.move_to(position);
     }
 
-    /// Records that the consumer rejected or dead-lettered an event.
     pub(crate) fn add_exception(&self, sequence: Sequence, outcome: Outcome) -> Result<(), Error> {
         self.extend_exceptions(|exceptions| exceptions.add(sequence, outcome))
     }
@@ -191,9 +180,9 @@ impl Named {
         })
     }
 
-    /// Encodes the consumer's exceptions (its rejected and dead-lettered events) in `from..limit` as records
-    /// for a replica, up to about `max_bytes`. Returns the records, and the sequence up to which they are
-    /// complete. Returns `None` if the consumer has never started.
+    /// Encodes the consumer's exceptions in `from..limit` as records for a replica, up to about `max_bytes`.
+    /// Returns the records, and the sequence up to which they are complete. Returns `None` if the consumer
+    /// has never started.
     pub(crate) fn export_progress(
         &self,
         from: Sequence,
@@ -215,9 +204,8 @@ impl Named {
         Some((records, end))
     }
 
-    /// Replaces the exceptions (the rejected and dead-lettered events) starting at `from` with the `records`
-    /// that the leader has exported, and moves the consumer to `position`. If the records include the
-    /// leader's counts, the counts are replaced too.
+    /// Replaces the exceptions starting at `from` with the `records` that the leader has exported, and moves
+    /// the consumer to `position`. If the records include the leader's counts, the counts are replaced too.
     pub(crate) fn import_progress(
         &self,
         from: Sequence,
@@ -238,7 +226,7 @@ impl Named {
         self.fence.guard(|| position_file.write_unsynced(position))
     }
 
-    /// Syncs the exceptions (the rejected and dead-lettered events), and then stores the position.
+    /// Syncs the exceptions, and then stores the position.
     pub(crate) fn store(&self) -> Result<(), Error> {
         let mut position_file = lock(&self.position_file);
         let Some((position, counts)) = self.position_and_counts() else { return Ok(()) };
@@ -262,8 +250,7 @@ impl Named {
         Ok(())
     }
 
-    /// Stores the position if it differs from the stored position. In either case, syncs the exceptions (the
-    /// rejected and dead-lettered events).
+    /// Stores the position if it differs from the stored position. In either case, syncs the exceptions.
     pub(crate) fn store_if_moved(&self) -> Result<(), Error> {
         let position = self.position();
         // Relaxed: the value only decides whether to write.
@@ -343,13 +330,10 @@ impl Named {
         let mut slots = lock(&self.slots);
         let contents = [&next.to_le_bytes(), state].concat();
         self.fence.guard(|| match &mut *slots {
-            // A consumer group saves to `slots`: two files that are overwritten in turn, which is faster than
-            // replacing a file. The group's changes have their own `slots`.
             Some(slots) => slots.write(&contents),
             None => {
                 let path = self.snapshot_path();
                 files::replace_checksummed(&path, &contents)?;
-                // The witness is an empty file beside the snapshot, by which a lost snapshot is noticed.
                 files::add_witness(&path);
                 Ok(())
             }
@@ -359,7 +343,6 @@ impl Named {
         Ok(())
     }
 
-    /// Returns the number of times that the state was saved since the stream was opened.
     pub(crate) fn saves(&self) -> u64 {
         // Relaxed: the counter guards no other data, because the state is read from a file.
         self.saves.load(Ordering::Relaxed)
@@ -383,8 +366,6 @@ impl Named {
         loaded
     }
 
-    /// Reads the saved state. A consumer group keeps its state in its *slots*, two files that are written in
-    /// turn. Other consumers keep theirs in the file `snapshot`.
     fn read_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         if self.is_part_of_group()
             && let Some(contents) = self.read_slots()?
@@ -417,7 +398,6 @@ impl Named {
         self.is_group() || self.is_changes_note()
     }
 
-    /// Returns the name of the note that holds this group's changes.
     pub(crate) fn changes_name(&self) -> String {
         self.name.replacen(GROUP_PREFIX, CHANGES_PREFIX, 1)
     }
@@ -428,7 +408,7 @@ impl Named {
         self.name.starts_with(NOTE_PREFIX) && self.position().is_none()
     }
 
-    /// Whether this is a *hold*: a position that exists only to keep retention from removing events.
+    /// Whether this is a hold: a position that exists only to keep retention from removing events.
     pub(crate) fn is_hold(&self) -> bool {
         self.name.starts_with(HOLD_PREFIX)
     }
@@ -473,14 +453,14 @@ impl Named {
         if self.is_group() {
             return true;
         }
-        // Any other saved state needs every event to get up to date. A *hold* is a consumer that only keeps
-        // events for a state that is stored elsewhere, so it needs every event too.
+        // Any other saved state needs every event to get up to date. So does a hold, which keeps events for a
+        // state that is stored elsewhere.
         let needs_every_event = has_saved_state || self.is_hold();
         !needs_every_event
     }
 
     /// Returns the name of a direct or indirect upstream consumer that has rejected or dead-lettered this
-    /// event. Such an event is *withheld*: this consumer doesn't get it.
+    /// event. Such an event is withheld: this consumer doesn't get it.
     pub(crate) fn withheld_by(&self, sequence: Sequence) -> Option<String> {
         self.upstream.iter().find(|it| it.has_exception(sequence)).map(|it| it.name.clone())
     }
@@ -491,7 +471,6 @@ impl Named {
         self.has_exception(sequence) || self.withheld_by(sequence).is_some()
     }
 
-    /// Whether this consumer rejected or dead-lettered the event.
     #[inline]
     pub(crate) fn has_exception(&self, sequence: Sequence) -> bool {
         sequence < self.exceptions_end.load(Ordering::Relaxed)
@@ -556,8 +535,7 @@ impl Named {
     /// Renames the file of the saved state, so that the consumer has no state.
     fn move_state_aside(&self) -> Result<(), Error> {
         let path = self.snapshot_path();
-        // The witness is an empty file that shows that `path` has existed. Remove the witness first, or
-        // `path` would be reported as lost after the rename.
+        // Remove the witness first, or `path` would be reported as lost after the rename.
         files::remove_witness(&path).map_err(Error::io("move", &path))?;
         // A retention by age erases the moved file by its last write, which for a state may be long ago.
         std::fs::File::open(&path)
@@ -586,8 +564,7 @@ impl Named {
 
 /// Reports any damage to a consumer's files, and fails if its position or its outcomes can't be trusted.
 ///
-/// Returns the path of a torn file, if there is one. The position and a group's state are each stored in two
-/// copies, and "torn" means that only one of the copies is readable.
+/// Returns the path of a torn file, if there is one.
 fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>, Error> {
     let Some(flaw) = inspect::inspect(directory)? else { return Ok(None) };
     if let Some(damage) = flaw.damage() {
@@ -604,8 +581,7 @@ fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>,
 /// Returns the first event that a consumer's saved state doesn't include, if there is a state. If that state
 /// is in the file `snapshot`, this also makes the file's name durable.
 fn read_state_end(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequence>, Error> {
-    // `slots` are the two files in which a group saves its state. An error from reading them is ignored here,
-    // so that it doesn't keep the stream from opening. It is reported when the group is loaded.
+    // An error must not keep the stream from opening. It is reported when the group is loaded.
     if let Some(slots) = slots
         && let Ok(Some(contents)) = slots.read()
         && let Some(next) = contents.first_chunk()
@@ -620,7 +596,6 @@ fn read_state_end(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequ
         // The process that saved the snapshot may have crashed before the two steps below, so repeat them.
         // Without the sync, a power failure could undo a save that this process has relied on.
         files::sync_parent(&path).map_err(Error::io("sync", directory))?;
-        // The witness is an empty file beside the snapshot, by which a lost snapshot is noticed.
         files::add_witness(&path);
     }
     Ok(next)

@@ -1,9 +1,4 @@
 //! The loop that feeds an in-memory agent the messages of the ring.
-//!
-//! A *control message* is a command for one agent, such as `Pause`, that travels through the ring. An
-//! *urgent* message may be handled before the earlier ones that still wait. The ring's `notes` say which
-//! messages are control messages, urgent, or sampled for latency, and are unrelated to a stream's notes. The
-//! *outbox* has the messages that the agent has published while their ring was full.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -83,7 +78,6 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
             Found::Messages { count, control } => {
                 let is_short_batch = count < MAX_BATCH_MESSAGES;
                 if is_short_batch {
-                    // `rest` may pause briefly, so that more messages gather for the next batch.
                     poller.rest(&mut rest_state, count, was_last_poll_busy);
                 }
                 was_last_poll_busy = true;
@@ -121,7 +115,6 @@ struct Feed<'a, M: MessageType, A> {
 }
 
 impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
-    /// Loads the last saved state, if any, into a new agent.
     fn restore(setup: &'a mut Setup<M>, agent: &'a mut A) -> Result<Self, BoxError> {
         // If nothing is saved yet, ask the agent: `save` returns `None` if it has no state.
         let has_state = setup.snapshot.is_some() || agent.save().is_some();
@@ -129,8 +122,7 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
         if let Some(snapshot) = &setup.snapshot {
             agent.load(snapshot)?;
         }
-        // Two things can withhold a message from this agent: an upstream agent, by making the message a dead
-        // letter, and `route`, which filters messages and divides them among the workers.
+        // An upstream agent can withhold a message by making it a dead letter, and `route` can filter it out.
         let gets_all = setup.upstream.is_empty() && setup.route.takes_all();
         let gets_all_in_order = gets_all && setup.overtaking.is_none();
         Ok(Self { setup, agent, gets_all_in_order })
@@ -146,7 +138,6 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
         let mut batch = self.new_batch(&shared);
         batch.handle_urgent(poller)?;
         let polled = poller.take(MAX_BATCH_MESSAGES).poll(batch.poll_callback(allows_fast_path));
-        // A command for this agent, such as `Pause`, ends the batch, and is left in `batch.control`.
         let control = batch.control;
         // Dropping the batch adds its messages to the agent's progress.
         drop(batch);
@@ -207,8 +198,8 @@ struct Batch<'a, M: MessageType, A> {
 }
 
 impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
-    /// Returns the callback that the poller calls for each message. The fast path passes a message straight
-    /// to the agent, without any checks. `allows_fast_path` says whether this batch may use that path.
+    /// Returns the poller's callback. Its fast path passes a message straight to the agent, without any
+    /// checks.
     #[inline(always)]
     fn poll_callback(
         &mut self,
@@ -226,7 +217,6 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         }
     }
 
-    /// Handles the urgent messages that may overtake the backlog now.
     fn handle_urgent(&mut self, poller: &mut AgentPoller<M>) -> Result<(), BoxError> {
         let position = poller.next_sequence();
         while let Some(urgent) = self.setup.next_urgent(position) {
@@ -265,7 +255,6 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
             if overtaking.take_if_handled_early(sequence) {
                 return Ok(ControlFlow::Continue(()));
             }
-            // This resets the count of urgent messages in a row, which is limited.
             overtaking.note_backlog_turn();
         }
         let flow = self.handle_with_checks(message, sequence)?;
@@ -286,8 +275,8 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         Ok(())
     }
 
-    /// Handles a message, with all the checks that the fast path omits. If it is a control message for this
-    /// agent, such as `Pause`, this stores it in `self.control` and returns `Break`.
+    /// Handles a message with all the checks that the fast path omits. Returns `Break` at a control message
+    /// for this agent.
     fn handle_with_checks(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
         let is_first_of_batch = self.began_nanos == NOT_BEGUN;
         if is_first_of_batch {
@@ -333,7 +322,6 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     }
 }
 
-/// Calls the user's hook, if any, for a message that the agent has dead-lettered.
 fn report_dead_letter<M: MessageType>(settings: &Settings<M>, message: &M, reason: &str) {
     let Some(hook) = &settings.on_dead_letter else { return };
     // The message stays a dead letter even if the hook panics.

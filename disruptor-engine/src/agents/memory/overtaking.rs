@@ -1,8 +1,7 @@
-//! Decides when an agent handles an urgent message before its backlog.
+//! Decides when an agent handles an urgent message before its backlog of ordinary messages.
 //!
 //! An urgent message stays in its slot, so its sequence is the same for all agents. The agent reads it from
-//! there ahead of its position, and skips the slot when its position gets there. The *backlog* is the
-//! ordinary messages that wait for the agent.
+//! there ahead of its position, and skips the slot when its position gets there.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -25,10 +24,8 @@ pub(crate) struct Overtaking {
 }
 
 impl Overtaking {
-    /// Returns the next urgent message, if the agent may handle it before the message at `position`. `notes`
-    /// lists the ring's urgent messages and control messages.
+    /// Returns the next urgent message, if the agent may handle it before the message at `position`.
     pub(super) fn next_urgent(&self, notes: &Notes, agent: &str, position: Sequence) -> Option<Sequence> {
-        // Search beyond the urgent messages that the agent has already handled ahead of their turn.
         let search_from = self.handled_early.back().map_or(position, |last| position.max(last + 1));
         let urgent = notes.next_urgent(search_from)?;
         if self.urgent_in_a_row >= MAX_URGENT_IN_A_ROW {
@@ -44,7 +41,6 @@ impl Overtaking {
         Some(urgent)
     }
 
-    /// Whether the most recently failed message is among `messages`, and is still unfinished.
     fn has_unfinished_failure(&self, messages: &Range<Sequence>) -> bool {
         self.failed.is_some_and(|failed| messages.contains(&failed) && !self.was_handled_early(failed))
     }
@@ -70,7 +66,6 @@ impl Overtaking {
         was_handled_early
     }
 
-    /// Records that the agent handles a message in its normal turn.
     pub(super) fn note_backlog_turn(&mut self) {
         self.urgent_in_a_row = 0;
     }

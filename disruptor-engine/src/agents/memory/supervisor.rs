@@ -1,6 +1,4 @@
 //! The thread of an in-memory agent, which restarts the agent when it fails.
-//!
-//! A `Setup` holds what outlives the agent's restarts, such as its settings, its status and its saved state.
 
 use std::sync::Arc;
 
@@ -24,7 +22,6 @@ pub(crate) fn run<M: MessageType>(
     let mut retry = setup.settings.retry();
     while !shared.is_told_to_stop() {
         let handled_before = progress.handled();
-        // `catch` turns both an error and a panic into `Err`.
         match catch(|| feed(&mut setup, &mut poller)) {
             Ok(End::Stop) => break,
             // The next call creates the agent from its snapshot in `setup`.
@@ -49,7 +46,6 @@ fn prepare_restart<M: MessageType>(
 ) {
     let failed_message = setup.shared.progress.current_message();
     let failure = report_failure(setup, failed_message, reason);
-    // `gives_up` returns true if the message is at fault, and has used up its attempts.
     if let Some(message) = failed_message
         && retry.gives_up(&failure, message)
     {

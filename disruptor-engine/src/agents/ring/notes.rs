@@ -1,8 +1,5 @@
 //! Metadata that an in-memory engine keeps for some messages. It is stored outside the slots, because slots
 //! are transferred between cores and should be as small as possible.
-//!
-//! Such metadata is called a *note* here, and is unrelated to a stream's notes. Each `last_*` field has the
-//! highest sequence with a note of its kind, so that most lookups needn't take a lock.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -18,8 +15,10 @@ use crate::lock::lock;
 /// A sequence that stands for no message. It is below all real sequences.
 const NO_MESSAGE: Sequence = -1;
 
-/// A publisher writes a note after it has claimed the slot, and before it publishes the message. So the ring
-/// makes each note visible with its message, and all orderings here are Relaxed.
+/// What the ring keeps about a message beside its slot. Each `last_*` field has the highest sequence with a
+/// note of its kind, so that most lookups take no lock. A publisher writes a note after it has claimed the
+/// slot, and before it publishes the message. So the ring makes each note visible with its message, and all
+/// orderings here are Relaxed.
 #[derive(Debug)]
 pub(crate) struct Notes {
     pub(crate) started: Instant,
@@ -69,16 +68,14 @@ impl Notes {
         }
     }
 
-    /// Whether the `earlier` message has left the ring, given that a publisher has claimed the sequence
-    /// `claimed`. A publisher can claim a slot only after every agent has passed the message that was in it.
-    /// So all messages that are at least one whole ring before `claimed` have left.
+    /// A publisher can claim a slot only after every agent has passed the message that was in it. So all
+    /// messages that are at least one whole ring before `claimed` have left.
     fn has_left_ring(&self, earlier: Sequence, claimed: Sequence) -> bool {
         let slots = self.root_by_slot.len() as Sequence;
         earlier + slots <= claimed
     }
 
-    /// Records when the message at `sequence` is published, so that agents can measure its latency. `time`
-    /// counts from `self.started`. Also forgets the samples whose messages have left the ring.
+    /// `time` counts from `self.started`.
     pub(crate) fn add_sample(&self, sequence: Sequence, time: Duration) {
         let mut samples = lock(&self.samples);
         // Insert the sample in sequence order, because another publisher may already have added a later one.
@@ -90,8 +87,6 @@ impl Notes {
         self.last_sample.fetch_max(sequence, Ordering::Relaxed);
     }
 
-    /// Records that the message at this sequence is a control message for an agent, such as `Pause`. Forgets
-    /// the control messages that have left the ring.
     pub(crate) fn add_control(&self, sequence: Sequence, agent: &str, control: Control) {
         let mut controls = lock(&self.controls);
         controls.insert(sequence, (agent.to_owned(), control));
@@ -101,7 +96,6 @@ impl Notes {
         self.last_control.fetch_max(sequence, Ordering::Relaxed);
     }
 
-    /// Marks the message at this sequence as urgent, and forgets the urgent messages that have left the ring.
     pub(crate) fn add_urgent(&self, sequence: Sequence) {
         let mut urgent = lock(&self.urgent);
         urgent.insert(sequence);
@@ -120,14 +114,11 @@ impl Notes {
         lock(&self.urgent).range(from..).next().copied()
     }
 
-    /// Whether one of these messages is a control message for this agent.
     pub(crate) fn has_control(&self, agent: &str, sequences: Range<Sequence>) -> bool {
         self.last_control.load(Ordering::Relaxed) >= sequences.start
             && lock(&self.controls).range(sequences).any(|(_, (controlled, _))| controlled == agent)
     }
 
-    /// Records that the message at `sequence`, which an agent publishes, descends from the message `root`,
-    /// the first in its chain of causes.
     pub(crate) fn add_root(&self, sequence: Sequence, root: Sequence) {
         let entry = &self.root_by_slot[sequence as usize % self.root_by_slot.len()];
         entry.root.store(root, Ordering::Relaxed);

@@ -1,8 +1,4 @@
 //! Publishing to an in-memory engine.
-//!
-//! A slot holds only the message. Anything else about a message is a *note*, which `Notes` keeps under the
-//! message's sequence. A *sample* is a note with the time at which a message was published, from which agents
-//! measure their latency. In a busy stream, only some messages are sampled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +48,6 @@ impl<M: MessageType> MemoryPublisher<M> {
         self.producer.publish(|slot| *slot = message).ok()
     }
 
-    /// Publishes a message and records its time.
     #[cold]
     fn publish_sample(&mut self, message: M) -> Option<Sequence> {
         self.publish_messages(1, std::iter::once(message)).ok()?.map(|last| last.sequence())
@@ -129,8 +124,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         }
     }
 
-    /// Like [`try_publish`](Self::try_publish), but also records `root`: the first message in the chain of
-    /// causes that has led to this one.
+    /// Like [`try_publish`](Self::try_publish), but also records the message's `root`.
     pub(crate) fn try_publish_with_root(
         &mut self,
         message: &mut Option<M>,
@@ -146,7 +140,6 @@ impl<M: MessageType> MemoryPublisher<M> {
         self.try_publish_noted(message, Notes::add_urgent)
     }
 
-    /// Like `try_publish`, but also calls `add_note` to record metadata about the message in `self.notes`.
     fn try_publish_noted(
         &mut self,
         message: &mut Option<M>,
@@ -188,7 +181,6 @@ impl<M: MessageType> MemoryPublisher<M> {
 
 impl<M: MessageType> Clone for MemoryPublisher<M> {
     fn clone(&self) -> Self {
-        // The clone begins its own schedule of samples.
         Self::new(self.producer.clone(), Arc::clone(&self.notes))
     }
 }

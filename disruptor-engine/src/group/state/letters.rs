@@ -1,7 +1,4 @@
 //! Writes the dead letters of a group's failed events.
-//!
-//! A *failed* event gets no more attempts, and waits for its dead letter. To *finish* an event is to remove
-//! it from the group, whose position can then pass it.
 
 use disruptor_runtime::Sequence;
 

@@ -1,9 +1,5 @@
 //! A group's dispatcher, connected to the stream's events, the dead letters and the clock.
 //!
-//! The *dispatcher* decides which event goes to which worker. *Open* events are those that the group has
-//! read, but hasn't finished. A *run* is a period in which the group hands out leases, and each lease names
-//! its run. A run that has ended is *sealed*: its leases count only for the events below a certain sequence.
-//!
 //! | module | purpose |
 //! |---|---|
 //! | `pull` | leases events to a pull |
@@ -81,8 +77,8 @@ pub(super) struct GroupState {
 }
 
 impl GroupState {
-    /// Creates a group's state from what was stored: `head`, and the `open` (unfinished) events, the oldest
-    /// first. Those events wait in `not_in_dispatcher` until `refresh` moves them into the dispatcher.
+    /// The `open` events, the oldest first, wait in `not_in_dispatcher` until `refresh` moves them into the
+    /// dispatcher.
     pub(super) fn new(
         core: &Arc<StreamCore>,
         name: &str,
@@ -114,13 +110,11 @@ impl GroupState {
         }
     }
 
-    /// Records a change that must be saved.
     #[inline]
     pub(super) fn mark_unsaved(&mut self) {
         self.version += 1;
     }
 
-    /// Returns the time on the dispatcher's clock.
     fn now(&self) -> Millis {
         self.clock_origin.elapsed().as_millis() as Millis
     }
@@ -172,8 +166,7 @@ impl GroupState {
         let skipped = self.not_in_dispatcher.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.dispatcher.counts.skipped += skipped as u64;
         self.dispatcher.rewind(to);
-        // Each lease contains the id of a `Run`, so replacing the runs invalidates the leases. `is_rerun`
-        // says that the group may already have made dead letters for the events that it will deliver.
+        // Each lease contains the id of its run, so replacing the runs invalidates the leases.
         let is_rerun = true;
         self.run = Run::new(is_rerun);
         self.sealed_runs = Vec::new();

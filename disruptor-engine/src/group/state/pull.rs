@@ -1,9 +1,4 @@
 //! One round of a pull, which leases events until it reaches a limit.
-//!
-//! A *pull* is a worker's request for events. It leases them in *rounds*, each under one hold of the group's
-//! lock. An *open* event is one that the group has read from the stream, but hasn't finished. The *frontier*
-//! is the first unread event. *Room* is the number of open events that the memory budget and `max_pending`
-//! allow.
 
 use std::sync::Arc;
 
@@ -34,7 +29,8 @@ impl Offer {
     }
 }
 
-/// One round of a pull: what it may lease and read, and how much it has so far.
+/// One round of a pull, under one hold of the group's lock: what it may lease and read, and how much it has
+/// so far.
 struct Round<'a> {
     lease: u64,
     /// When the lease ends.
@@ -72,9 +68,9 @@ struct LastEvent {
 }
 
 impl GroupState {
-    /// Leases up to `max` events under `lease`, and appends them to `offers`. This is one *round* of a pull.
-    /// Its work is limited, so it may lease fewer events than are available. `taken` is the number of events
-    /// that the pull has from its earlier rounds, which count towards `max`.
+    /// Leases up to `max` events under `lease`, and appends them to `offers`. Its work is limited, so it may
+    /// lease fewer events than are available. `taken` is the number of events that the pull has from its
+    /// earlier rounds, which count towards `max`.
     pub(in crate::group) fn offer(
         &mut self,
         lease: u64,
@@ -82,7 +78,6 @@ impl GroupState {
         taken: usize,
         offers: &mut Vec<Offer>,
     ) -> Result<(), GroupError> {
-        // Finish loading the group, and end the leases whose time is up, so that their events can be offered.
         self.refresh()?;
         let upstream = self.upstream()?;
         let mut round = Round {
@@ -108,7 +103,6 @@ impl GroupState {
     /// Leases events until the round is full, or no more can be read. Each iteration either leases an event
     /// that the group has already read, or reads a new event for a later iteration to lease.
     fn fill_round(&mut self, round: &mut Round<'_>) -> Result<(), GroupError> {
-        // The event that the previous iteration has leased or read. `next_to_offer` prefers the same key.
         let mut last = LastEvent::default();
         while round.may_offer_more() {
             if let Some(sequence) = self.next_to_offer(round.lease, last.key) {
@@ -121,13 +115,11 @@ impl GroupState {
                     break;
                 }
             } else if self.dispatcher.frontier >= round.read_limit {
-                // `frontier` is the first unread event, so the group has caught up.
                 self.events.keep_new_events_in_memory();
                 break;
             } else if round.may_read_more() && self.make_room() {
                 last = self.read_in_round(round)?;
             } else {
-                // The round has read as much as it may, or the group has no room for more unfinished events.
                 break;
             }
         }
@@ -167,8 +159,6 @@ impl GroupState {
         Ok(LastEvent { key: delivery.key, just_read: None })
     }
 
-    /// Reads the first unread event, and counts it against the round's limits. Returns the event's key and
-    /// sequence, for the round's next step.
     #[inline]
     fn read_in_round(&mut self, round: &mut Round<'_>) -> Result<LastEvent, GroupError> {
         let sequence = self.dispatcher.frontier;

@@ -1,7 +1,4 @@
 //! Reads the stream's events into the dispatcher, and skips those that are withheld or gone.
-//!
-//! The *dispatcher* decides which event goes to which worker. *Open* events are those that the group has
-//! read, but hasn't finished.
 
 use std::hash::BuildHasher;
 use std::sync::Arc;
@@ -51,7 +48,6 @@ impl GroupState {
     ) -> Result<T, GroupError> {
         loop {
             match operation(self) {
-                // The stream now begins at `first`, and the group has unfinished events before that.
                 Err(GroupError::Stream(ConsumeError::Gone { first, .. })) if first > self.position() => {
                     self.expire_before(first);
                 }
@@ -64,7 +60,6 @@ impl GroupState {
     fn expire_before(&mut self, first: Sequence) {
         let expired = self.not_in_dispatcher.extract_if(.., |(sequence, _)| *sequence < first).count();
         self.dispatcher.counts.expired += expired as u64;
-        // `forget_before` does the same for the events in the dispatcher, and for the unread ones.
         self.dispatcher.forget_before(first);
         self.mark_unsaved();
     }
@@ -87,8 +82,7 @@ impl GroupState {
     pub(super) fn read_next(&mut self, upstream: Option<&Named>) -> Result<NewEvent, GroupError> {
         let sequence = self.dispatcher.frontier;
         let batch = self.events.batch_of_new_event(sequence)?;
-        // A timer is an event that was published for a later time. It is published again when it is due, and
-        // the group delivers only that second event.
+        // A timer is published again when it is due, and the group delivers only that second event.
         let is_timer = batch.get(sequence).is_some_and(Event::is_timer);
         let is_filtered = is_timer || upstream.is_some_and(|it| it.withholds_from_followers(sequence));
         let event = decode(batch, sequence)?;

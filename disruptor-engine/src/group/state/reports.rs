@@ -1,9 +1,4 @@
 //! Applies the workers' reports, including those whose lease is from a run that has ended.
-//!
-//! - A *report* acks, nacks or rejects an event, or extends its lease.
-//! - A *run* is a period in which the group hands out leases. A restart or a failover ends it.
-//! - The *frontier* is the first event that the group hasn't read.
-//! - A *range lease* has a number that encodes which events the pull has delivered.
 
 use disruptor_runtime::Sequence;
 
@@ -30,8 +25,6 @@ enum LeaseOrigin {
 }
 
 impl GroupState {
-    /// Finds the *run* in which `lease` was handed out. A run is a period of the group's work. It ends,
-    /// for example, with a restart or a failover.
     fn origin_of(&self, lease: u64) -> LeaseOrigin {
         let run = lease::run_of(lease);
         // Check the sealed (ended) runs before `self.run`. If `self.run` was loaded from the group's files,
@@ -51,7 +44,6 @@ impl GroupState {
         lease: Option<u64>,
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
-        // Finish loading the group, and end the leases whose time is up.
         self.refresh()?;
         let origin = match lease {
             Some(lease) => self.origin_of(lease),
@@ -62,8 +54,6 @@ impl GroupState {
         for &sequence in sequences {
             let is_applied = match origin {
                 LeaseOrigin::CurrentRun => self.dispatcher.report(sequence, lease, report),
-                // The lease's run has ended, for example with a restart. The stream may have lost the
-                // events from `end` on, and reused their sequences. So the lease counts only below `end`.
                 LeaseOrigin::SealedRun { lease, end } if sequence < end => {
                     self.restore_delivery(sequence, lease)?;
                     self.dispatcher.report(sequence, Some(lease), report)
@@ -85,8 +75,7 @@ impl GroupState {
     /// Records that a worker holds this event under `lease`, in case a crash has made the group forget the
     /// delivery. Without that record, the dispatcher would ignore the worker's report.
     fn restore_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
-        // Require proof that the worker got the event: `lease` must be a *range lease*, whose number encodes
-        // the delivered events.
+        // Only a range lease proves that the worker got the event.
         let is_proven = self.may_have_unsaved_delivery(sequence) && lease::covers(lease, sequence);
         if !is_proven {
             return Ok(());
@@ -101,12 +90,11 @@ impl GroupState {
         Ok(())
     }
 
-    /// Whether a pull may have delivered this event without first saving the delivery.
+    /// Whether a pull may have delivered this event without first saving the delivery. A pull always saves
+    /// first if it goes far beyond the frontier, or if the group follows a consumer.
     fn may_have_unsaved_delivery(&self, sequence: Sequence) -> bool {
         let is_committed = sequence < self.core.signal.committed();
-        // `frontier` is the group's first unread event. A pull that goes far beyond it always saves first.
         let is_near_frontier = sequence < self.dispatcher.frontier + MAX_UNSAVED_EVENTS;
-        // A group that follows an upstream consumer always saves first, too.
         let follows_upstream = self.options.after.is_some();
         is_committed && is_near_frontier && !follows_upstream
     }

@@ -1,9 +1,7 @@
 //! Makes a group deliver the event of a dead letter again.
 //!
-//! The group has read the events below the dispatcher's *frontier*. Such an event is *open* until it is
-//! *finished*, as by an acknowledgement or a dead letter. Equal dead letters are stored only once. So a
-//! retried event is marked with the number of its dead letter, which makes the letter for another failure
-//! differ.
+//! Equal dead letters are stored only once. So a retried event is marked with the number of its dead letter,
+//! which makes the letter for another failure differ.
 
 use std::hash::BuildHasher;
 
@@ -28,7 +26,6 @@ impl GroupState {
             let reason = format!("belongs to `{}`, not to `{}`", letter.consumer, self.name_in_letters);
             return refuse_retry(letter, &reason);
         }
-        // Finish loading the group and end the expired leases, so that the dispatcher is up to date.
         self.refresh()?;
         if self.has_lost_event_of(letter)? {
             let reason = "has an event that a truncation or a failover has removed: resend it instead";

@@ -1,8 +1,6 @@
 //! Reserves and frees the memory for a group's open events.
 //!
-//! An event is *open* once the group has read it from the stream, until the group has finished it. The
-//! dispatcher lists the open events. The memory budget and the group's option `max_pending` limit their
-//! number.
+//! The memory budget and the group's option `max_pending` limit the number of these events.
 
 use super::{GroupState, RESERVATION_STEP_EVENTS};
 use crate::memory::Use;
@@ -16,8 +14,7 @@ impl GroupState {
         self.dispatcher.open_events() < self.budgeted_events.min(self.options.max_pending as usize)
     }
 
-    /// Returns whether the group may read another event. If the unfinished (open) events have used up their
-    /// memory, this first reserves more, as far as the memory budget and `max_pending` allow.
+    /// Like `has_room`, but first reserves more memory if the open events have used theirs up.
     pub(super) fn make_room(&mut self) -> bool {
         let max_pending = self.options.max_pending as usize;
         // The first step is always granted, but it counts too.
@@ -40,10 +37,8 @@ impl GroupState {
         self.dispatcher.shrink();
         self.not_in_dispatcher.shrink_to_fit();
         let open = self.dispatcher.open_events();
-        // Up to `budgeted_events` events may be open (unfinished) before the group must reserve more memory.
-        // Keep that limit above `open`, so that the group can read another event even if no memory is left.
+        // Keep the limit above `open`, so that the group can read another event even if no memory is left.
         self.budgeted_events = (open + 1).next_multiple_of(RESERVATION_STEP_EVENTS);
-        // Keep memory reserved only for the events that are open now.
         self.memory.resize(open * OPEN_EVENT_BYTES);
     }
 }

@@ -1,9 +1,7 @@
 //! A group's runs: seals those that have ended, and numbers the leases of the current one.
 //!
-//! A *run* is a period in which a group hands out leases, and each lease contains its run's random id. A run
-//! ends, for example, when the stream closes or its leader changes. The stream may then lose its last events,
-//! and give their sequences to new ones. So an ended run is *sealed* at a sequence, and its leases count only
-//! for the events below that sequence. A run is *inherited* if it was loaded from the files.
+//! After a run has ended, the stream may lose its last events, and give their sequences to new ones. So the
+//! run is sealed at a sequence, and its leases count only for the events below it.
 
 use disruptor_runtime::Sequence;
 
@@ -12,10 +10,8 @@ use crate::group::lease;
 use crate::group::stored::{self, Run};
 
 impl GroupState {
-    /// Records that `self.run`, a period of handing out leases, has ended. Its leases, and those of earlier
-    /// runs, then count only for the events below `end`.
-    ///
-    /// Does nothing unless the run is inherited, that is, loaded from the group's files.
+    /// Seals an inherited run: its leases, and those of earlier runs, then count only for the events below
+    /// `end`. Does nothing to any other run.
     pub(in crate::group) fn seal_inherited_run(&mut self, end: Sequence) {
         if !self.is_run_inherited {
             return;
@@ -28,14 +24,11 @@ impl GroupState {
         self.mark_unsaved();
     }
 
-    /// Returns the sequence below which the leases of the run `id` still count. Returns `None` if that run
-    /// isn't among the ended ones, the `sealed_runs`.
     pub(super) fn end_of_sealed_run(&self, id: u64) -> Option<Sequence> {
         self.sealed_runs.iter().find(|run| run.id == id).map(|run| run.end)
     }
 
-    /// Records that `self.run` has ended, if it was loaded from the group's files. Its leases keep counting
-    /// for the same events as before.
+    /// Seals an inherited run. Its leases keep counting for the same events as before.
     pub(super) fn ensure_inherited_run_is_sealed(&mut self) {
         // Normally the run was already sealed, with a limit, when the stream began to lead. This call then
         // changes nothing. The exception is a group that a `Mirror` has copied here. Its events are the same
@@ -44,7 +37,6 @@ impl GroupState {
         self.seal_inherited_run(no_limit);
     }
 
-    /// Returns the lease number for a new pull. It consists of the current run's id and a counter.
     pub(in crate::group) fn new_lease(&mut self) -> u64 {
         if self.is_run_inherited {
             // `self.run` was loaded from the group's files, which don't list every lease that it has issued.
@@ -55,7 +47,6 @@ impl GroupState {
         lease::counted(self.run.id, self.last_lease)
     }
 
-    /// Replaces `self.run`, which was loaded from the group's files, with a run that has an unused id.
     fn begin_own_run(&mut self) {
         self.ensure_inherited_run_is_sealed();
         // The call above has put the old id into `sealed_runs`. Draw random ids until one isn't in that list.

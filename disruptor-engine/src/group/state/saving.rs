@@ -1,9 +1,4 @@
 //! Encodes a group's state for a save, either whole or as its changes.
-//!
-//! The *base* is the state that was last saved whole. A save of changes holds everything that has changed
-//! since the base. *Open* events are those that the group has read, but hasn't finished, and the *frontier*
-//! is the first event that it hasn't read. The *dispatcher* holds the open events, except for those
-//! that were loaded from a save and haven't been read from the stream again.
 
 use std::time::SystemTime;
 
@@ -29,7 +24,6 @@ impl GroupState {
     /// [`Dispatcher::changes`](super::Dispatcher::changes), which makes the next save whole. Otherwise later
     /// changes could refer to a whole save that isn't on disk.
     pub(in crate::group) fn encode(&mut self) -> Save {
-        // Record that a save of this version has begun.
         self.encoded_version = self.version;
         // Deadlines are on the dispatcher's clock, which a restart resets. So save the system time too.
         let dispatcher_now = self.now();
@@ -44,7 +38,6 @@ impl GroupState {
             self.change_bytes_left -= cost;
             return Save::Changes(changes);
         }
-        // `not_in_dispatcher` has the unfinished events that were loaded from a save, and not yet read again.
         let remaining_oldest_first = self.not_in_dispatcher.iter().rev().copied();
         let open = self.dispatcher.states().chain(remaining_oldest_first);
         let whole = stored::encode(&head, open, dispatcher_now, system_now);
@@ -82,8 +75,8 @@ impl GroupState {
     fn encode_changes(&self, head: &Head, now: Millis, time: SystemTime) -> Option<(Vec<u8>, usize)> {
         // `changes` is `None` if there is no base to refer to.
         let changes = self.dispatcher.changes.as_ref()?;
-        // `base_frontier` is how far the group had read when it saved the base. Once all earlier events are
-        // finished, the base only holds back retention. So replace it with a whole save.
+        // Once all events below `base_frontier` are finished, the base only holds back retention. So replace
+        // it with a whole save.
         let is_base_finished = self.dispatcher.position() >= changes.base_frontier;
         if is_base_finished {
             return None;
