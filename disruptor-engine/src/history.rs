@@ -2,8 +2,8 @@
 //!
 //! A sequence alone doesn't name an event. After a truncation, a restore, the rollback of a disk or a
 //! failover that loses events, new events get the sequences of the lost ones. A stream often can't tell that
-//! this has happened. But its events never change while it is open and leads, so it rolls back to its end,
-//! the sequence after its last event, whenever it begins to lead, before it accepts an event:
+//! this has happened. But its events never change while it is open and leads. So whenever it begins to lead,
+//! and before it accepts an event, it rolls everything back to its end, the sequence after its last event:
 //!
 //! | holder of a sequence | what happens at the stream's end |
 //! |---|---|

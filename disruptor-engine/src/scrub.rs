@@ -1,7 +1,6 @@
 //! Reads all files of a stream in small steps, to find damage while a good copy still exists.
 //!
-//! A stream's *findings* hold its known damage, and count the reports of damage from all readers. A pass that
-//! finds nothing clears the known damage, but only if that count hasn't changed during the pass.
+//! A pass that finds nothing clears the known damage, but only if no damage was reported during the pass.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
@@ -73,12 +72,10 @@ pub struct Scrubbed {
 }
 
 impl Scrubbed {
-    /// Describes this many bytes, among which are none of the stream's events.
     fn without_events(bytes: u64) -> Self {
         Self { bytes, ..Self::default() }
     }
 
-    /// Counts the next event, and adds its length and its bytes to the checksum.
     fn add(&mut self, event: &[u8]) {
         let checksum = crc32c::crc32c_append(self.checksum, &(event.len() as u32).to_le_bytes());
         self.checksum = crc32c::crc32c_append(checksum, event);
@@ -135,7 +132,6 @@ impl Scrub {
     /// Tells the stream the result of the pass, if this step has completed it or has found damage.
     fn update_findings(&self, core: &StreamCore, stepped: &Result<Option<Scrubbed>, Error>) {
         match stepped {
-            // The pass goes on.
             Ok(Some(_)) => {}
             // The pass is complete. The steps don't report a consumer's file that was already partly
             // unreadable when the stream opened. `torn_damage` returns that damage, or else `None`.
@@ -155,8 +151,6 @@ impl Scrub {
         let scrubbed = match part {
             Part::Consumer(name) => Scrubbed::without_events(core.consumers.scrub(name)?),
             Part::Timers => {
-                // `scrub` rewrites a damaged timer file. `guard` prevents that write if another owner has
-                // opened the stream in the meantime.
                 let bytes = core.consumers.fence.guard(|| core.timers.scrub(core.findings()))?;
                 Scrubbed::without_events(bytes)
             }

@@ -173,7 +173,7 @@ impl<'a, M: MessageType> Context<'a, M> {
     #[cfg(feature = "tracing")]
     #[inline]
     pub(super) fn trace<R>(&mut self, agent: &str, handle: impl FnOnce(&mut Self) -> R) -> R {
-        /// An in-memory engine traces a message only if the sequence of its *root* is a multiple of this. So
+        /// An in-memory engine traces a message only if the sequence of its root is a multiple of this. So
         /// a chain of causes is traced whole or not at all.
         const ROOTS_PER_TRACE: Sequence = 64;
         if !tracing::enabled!(tracing::Level::INFO) {

@@ -6,8 +6,8 @@
 //! truncates the last record, that event is redelivered to the consumer.
 //!
 //! The consumer's position is in another file, together with the sequence of the last exception below that
-//! position. This is the *pinned* exception. It was synced before the position, so an unreadable record
-//! before it is damage, and not the result of a crash.
+//! position. That exception was synced before the position, so an unreadable record before it is damage, and
+//! not the result of a crash.
 //!
 //! Replicas receive the same records, followed by a record with the counts.
 
@@ -52,7 +52,7 @@ const REJECTED: u8 = 1;
 const DEAD: u8 = 2;
 const COUNTS: u8 = 3;
 
-/// The events that one consumer rejected or dead-lettered.
+/// The events that one consumer rejected or dead-lettered, which are called its exceptions.
 #[derive(Debug)]
 pub(crate) struct Exceptions {
     by_sequence: BTreeMap<Sequence, Outcome>,
@@ -91,14 +91,13 @@ fn held_bytes(outcome: &Outcome) -> usize {
 const MIN_PRUNING_THRESHOLD: usize = 10_000;
 
 impl Exceptions {
-    /// Opens or creates the file of a consumer's exceptions (its rejected and dead-lettered events).
+    /// Opens or creates the file of a consumer's exceptions.
     ///
     /// `pinned` is the last exception below the consumer's stored position. The file is known to be synced up
     /// to the record of `pinned`.
     pub(super) fn open(path: &Path, pinned: Option<Sequence>, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let mut unread = &bytes[..];
-        // This stops at the first unreadable record.
         let Decoded { exceptions: by_sequence, last } = decode_all(&mut unread);
         let mut exceptions = Self {
             by_sequence,
@@ -169,7 +168,6 @@ impl Exceptions {
         Ok(())
     }
 
-    /// Whether it is time to prune the exceptions of events that retention has removed.
     pub(crate) fn is_pruning_due(&self) -> bool {
         self.by_sequence.len() >= self.pruning_threshold
     }
@@ -254,7 +252,6 @@ impl Exceptions {
     /// Replaces the exceptions from the event `from` on with those in `records`, which another replica has
     /// sent. `records` may end with the consumer's `Counts`. If so, this returns them.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
-        // `decode_all` advances `records` past the exceptions, so that only the counts can be left.
         let theirs = decode_all(&mut records).exceptions;
         // `forget_from` rewrites the whole file, so call it only if `theirs` lacks or changes an exception.
         if self.has_outdated(from, &theirs) {
@@ -268,7 +265,6 @@ impl Exceptions {
         Ok(decode_counts(records))
     }
 
-    /// Whether a known exception, at `from` or later, is missing or different in `theirs`.
     fn has_outdated(&self, from: Sequence, theirs: &BTreeMap<Sequence, Outcome>) -> bool {
         self.by_sequence.range(from..).any(|(sequence, own)| theirs.get(sequence) != Some(own))
     }

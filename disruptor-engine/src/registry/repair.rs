@@ -1,12 +1,4 @@
 //! Rewrites a consumer's damaged files, if their contents are in memory or in a second copy.
-//!
-//! A consumer's *small files* are all but its snapshot: its position, its *outcomes* (the events that it has
-//! rejected or dead-lettered) and, for a group, its state. The position and a group's state are each stored
-//! in two copies, which are written in turn. Such a file is *torn* if one copy is unreadable, as after a
-//! crash during a save. The other copy may then be one save behind.
-//!
-//! Writes go through `fence.guard`, which refuses them once the stream has been opened again by another
-//! owner.
 
 use super::inspect::{Flaw, inspect};
 use super::layout::SLOTS;
@@ -60,8 +52,7 @@ impl Named {
 }
 
 impl Consumers {
-    /// Repairs the files that were *torn* when the stream was opened: only one of their two copies was
-    /// readable.
+    /// Repairs the files that were torn when the stream was opened.
     ///
     /// The unreadable copy may have held the last save, and the repair loses that save for good. So call this
     /// only when the stream is about to lead, because no other replica can supply the save from then on.
@@ -76,7 +67,6 @@ impl Consumers {
                 path.display(),
                 named.name
             ));
-            // Stop reporting the torn file as the stream's damage.
             self.findings.forget_torn();
         }
     }
@@ -107,7 +97,6 @@ impl Consumers {
             // The saved state is lost: either the snapshot is missing, or a group has no intact copy left.
             return Err(error);
         }
-        // `path` is the damaged file. A group saves its state to the two files in `SLOTS` in turn.
         let Some(Damage { path, .. }) = flaw.damage() else { return Ok(()) };
         let is_copy_of_group_state = SLOTS.iter().any(|slot| path.ends_with(slot));
         if is_copy_of_group_state {

@@ -1,8 +1,4 @@
 //! Replicates the progress and state of a stream's consumers, for a stream whose events aren't replicated.
-//!
-//! A consumer's *progress* is its position and its *outcomes*, which record the events that it has rejected
-//! or dead-lettered. A `Named` is what the stream stores for a named consumer. Consumer groups and notes are
-//! stored as the saved states of such consumers.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -136,7 +132,6 @@ impl Mirror {
         Ok(())
     }
 
-    /// Removes this machine's groups whose names aren't among `kept`.
     fn remove_groups_except(&self, kept: &[SavedState]) -> Result<(), Error> {
         let consumers = &self.0.consumers;
         for named in consumers.all().iter().filter(|named| named.is_group()) {
@@ -174,7 +169,6 @@ impl Mirror {
         if !is_running_here {
             named.import_progress(progress.from, progress.position, &progress.outcomes)?;
             named.store()?;
-            // Wake whoever waits for this consumer, and tell retention which events are still needed.
             self.0.announce_position(&named, progress.position);
             self.0.update_retention();
         }
@@ -241,8 +235,7 @@ impl Mirror {
     }
 }
 
-/// Returns a consumer's position and its `outcomes`, the records of the events that it has rejected or
-/// dead-lettered. Returns `None` if the consumer has never started.
+/// Returns `None` if the consumer has never started.
 fn progress_of(named: &Named, slowest_position: Sequence) -> Option<Progress> {
     let (first_event, no_event_limit, no_byte_limit) = (0, Sequence::MAX, usize::MAX);
     // This first export only measures the outcomes. It stops just beyond `MAX_OUTCOME_BYTES`.

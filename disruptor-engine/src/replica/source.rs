@@ -8,10 +8,6 @@
 //! dead letters, and the timers whose events retention has removed. The source remembers what it has told of
 //! each consumer, so that it returns only changes. That memory isn't stored. A new source tells everything
 //! again unless its user says what the replicas have, which is safe, because applying it twice does no harm.
-//!
-//! A consumer's *progress* is its position and its *outcomes*, which say which events it has rejected or
-//! dead-lettered. Its *state* is its snapshot. Notes and groups are also stored as named consumers with a
-//! state.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -196,8 +192,7 @@ impl Source {
         Ok(())
     }
 
-    /// Commits the events below `next`, by moving `confirmer` there. `confirmer` is this source's own
-    /// consumer, and the stream commits an event once that consumer has passed it.
+    /// Commits the events below `next`, by moving `confirmer`, this source's own consumer, there.
     fn commit_below(&self, confirmer: &Arc<Named>, next: Sequence) -> Result<(), Error> {
         let core = &self.consumer.core;
         // A new source starts at the oldest retained event. Its position may then equal `next` before it has
@@ -450,7 +445,6 @@ fn read_units(
     into.begin(consumer.next);
     let (age, mut period_end) = (consumer.core.options.retention_age(), None);
     while consumer.next < limit {
-        // `consumer.batch` has the events that the consumer has loaded into memory.
         let Some(event) = consumer.batch.get(consumer.next) else {
             consumer.load_next_event()?;
             continue;

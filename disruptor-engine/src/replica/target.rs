@@ -7,8 +7,7 @@
 //! to the queue that it has joined. After a failure of the journal it therefore can't append behind a gap,
 //! and its user creates a new one, which continues after the events that are really stored.
 //!
-//! An event's *id* is what duplicates are detected by. A standby remembers the ids, which it needs once it
-//! leads. A *note* is stored as the saved state of a consumer named `_note-NAME`.
+//! A standby remembers the events' ids, which it needs once it leads.
 
 use std::sync::Arc;
 
@@ -78,7 +77,6 @@ impl Replica {
             self.next = batch.end();
             return Ok(());
         };
-        // `options.ring` is the queue's capacity in events. Split a larger batch.
         for part in Encoded::new(batch.bytes(), batch.ends()).parts(self.core.options.ring) {
             self.write_part(queue, part)?;
         }
@@ -100,7 +98,6 @@ impl Replica {
         let mut ids = lock(&self.core.ids);
         let first = self.enqueue(queue, part)?;
         for (sequence, stored) in (first..).zip(part.iter()) {
-            // An id is one of an event's optional fields, so an event without such fields has none.
             if let Some(event) = Event::decode(sequence, stored)
                 && event.has_fields()
             {
@@ -110,7 +107,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Copies events into the queue, and returns the sequence of the first.
     fn enqueue(&self, queue: &Queue, part: Encoded<'_>) -> Result<Sequence, PublishError> {
         // This waits for room, so it fails only if the queue is closed. The stream's state may say why.
         self.core.append_copy(queue, part).map_err(|_| {

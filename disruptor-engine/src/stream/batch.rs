@@ -1,6 +1,4 @@
 //! Batches of stored events. The same batch passes from the queue to the journal, and on to the readers.
-//!
-//! Events are *joined* if the journal must store all of them or none, as it must for a conditional append.
 
 use std::ops::Range;
 
@@ -44,7 +42,6 @@ impl<'a> Encoded<'a> {
 pub(crate) struct Offsets(Vec<usize>);
 
 impl Offsets {
-    /// Copies the end offset of each event.
     pub(super) fn new(ends: &[usize]) -> Self {
         Self([&[0], ends].concat())
     }
@@ -79,7 +76,6 @@ impl Batch {
         self.joined.clear();
     }
 
-    /// Creates a batch of these bytes.
     pub(super) fn adopt(first: Sequence, bytes: Vec<u8>, Offsets(ends): Offsets) -> Self {
         Self { first, bytes, ends, joined: Vec::new() }
     }
@@ -144,7 +140,6 @@ impl Batch {
     #[inline]
     pub(crate) fn is_joined(&self, sequence: Sequence) -> bool {
         let next = sequence + 1;
-        // The ranges are sorted, so only the first one that ends after `next` can contain both events.
         let index = self.joined.partition_point(|events| events.end <= next);
         self.joined.get(index).is_some_and(|events| events.start <= sequence)
     }

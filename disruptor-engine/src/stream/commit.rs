@@ -12,16 +12,16 @@
 //! | synced | are on this machine's disk | `writer`, or the log in `write_ahead` |
 //! | committed | are final, so they are acknowledged and consumers get them | the sync, or the confirmer |
 //!
-//! The *confirmer* is the consumer that replicates the stream. Without one, an event is committed as soon as
-//! it is synced. With one, the commit follows the confirmer's position.
+//! Without a confirmer, an event is committed as soon as it is synced. With one, the commit follows the
+//! confirmer's position.
 //!
 //! A sequence is announced only once everything that its reader may look for is in place. The batch is in
 //! memory or in the journal before it counts as synced, and its timers are active before it counts as
 //! committed.
 //!
 //! A failure of the journal loses the events that weren't synced, and later events get their sequences. A
-//! receipt therefore names its event by the sequence and the *epoch*, which counts these failures. `recovery`
-//! explains how publishers learn of a loss.
+//! receipt therefore names its event by the sequence and its queue's epoch. `recovery` explains how
+//! publishers learn of a loss.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -65,8 +65,7 @@ impl StreamCore {
         self.signal.end();
     }
 
-    /// Waits until the confirmer, the consumer that replicates the stream, has committed all synced events or
-    /// has stopped reading. Returns at once if there is no confirmer.
+    /// Waits until the confirmer, if any, has committed all synced events or has stopped reading.
     fn wait_for_last_commits(&self) {
         let Some(confirmer) = &self.confirmer else { return };
         // A confirmer that has stopped reading commits nothing more.
@@ -79,8 +78,7 @@ impl StreamCore {
         // Release: pairs with the Acquire in `synced`.
         self.synced.store(next, Ordering::Release);
         if self.confirmer.is_some() {
-            // Wake the confirmer, the consumer that replicates the events. They are committed only once the
-            // confirmer has handled them.
+            // The events are committed only once the confirmer has handled them, so wake it.
             self.signal.wake_readers();
         } else {
             self.commit(next);
@@ -107,7 +105,6 @@ impl StreamCore {
     /// Announces that `consumer` has moved to `position`.
     pub(crate) fn announce_position(&self, consumer: &Arc<Named>, position: Sequence) {
         if self.is_confirmer(consumer) {
-            // This consumer replicates the stream, so the events below its position are now committed.
             self.latencies.record_commit(position);
             self.commit(position);
         }

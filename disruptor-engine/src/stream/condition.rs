@@ -4,9 +4,6 @@
 //! publishers. Then it locks the queue, and appends its events unless an
 //! [uncommitted event](super::in_flight) affects the condition. In that case the check is repeated after the
 //! commit, so a conflict always names a committed event.
-//!
-//! A queue's *epoch* counts how often the journal has been reopened after a failure. Each reopening creates a
-//! new queue.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -55,7 +52,7 @@ impl<'a> Condition<'a> {
     }
 }
 
-/// A condition, with the committed state that it is compared with.
+/// One conditional append's condition, with the committed state that it is compared with.
 pub(super) struct Check<'a> {
     core: &'a StreamCore,
     queue: Arc<Queue>,
@@ -83,7 +80,6 @@ impl<'a> Check<'a> {
         let tracked_from = core.in_flight.start_tracking(|| queue.next_sequence());
         // Start any sync that a publisher has delayed, because the check may have to wait for that commit.
         core.hurry();
-        // Read the committed sequence, and keep the keys of all later events until the `Check` is dropped.
         let committed = register_check(core);
         // `in_flight` lacks the keys of events from before the tracking. Such an event may have any key, so a
         // condition with a key must wait until the event is committed.
@@ -99,8 +95,6 @@ impl<'a> Check<'a> {
         Ok(check)
     }
 
-    /// Sets `actual_last` to the last committed event with this key, and `first_retained` to the stream's
-    /// oldest retained event.
     fn narrow_to_key(&mut self, key: &str) -> Result<(), PublishError> {
         let count = 1;
         let found = self.core.find_last_of_key(key, self.committed, count);
@@ -159,15 +153,13 @@ impl<'a> Check<'a> {
         match self.condition.key {
             // An event whose key wasn't recorded may have any key.
             Some(_) if self.has_untracked => true,
-            // Look for this key among the events that were published from the sequence `committed` on.
             Some(key) => self.core.in_flight.records().may_have_key(key, self.queue.epoch, self.committed),
             // Any newer event changes the stream's last event.
             None => next != self.committed,
         }
     }
 
-    /// Appends encoded events if the condition holds. `stored` has their bytes, and `ends` has the offset at
-    /// which each one ends.
+    /// Appends encoded events if the condition holds.
     ///
     /// Returns [`PublishError::Full`] if the check must be repeated, because the result depends on
     /// uncommitted events or the queue has no room.
@@ -209,7 +201,7 @@ fn register_check(core: &StreamCore) -> Sequence {
     committed
 }
 
-/// Returns the sequence below which events are *untracked*: a conditional append can't find their keys in
+/// Returns the sequence below which events are untracked: a conditional append can't find their keys in
 /// `in_flight`, so it must wait until they are committed.
 fn end_of_untracked(queue: &Queue, tracked_from: Sequence) -> Sequence {
     // Publishers began to record keys at `tracked_from`. A journal failure may since have lost events, so
@@ -232,7 +224,6 @@ fn check_size(stored: &[u8], ends: &[usize]) -> Result<(), PublishError> {
 
 impl Drop for Check<'_> {
     fn drop(&mut self) {
-        // Undo `register_check`, so that the keys that were kept for this check may be dropped.
         self.core.in_flight.records().end_check(self.committed);
     }
 }

@@ -8,8 +8,7 @@
 //! Going idle loses no events: the queue closes only while it is empty. A publisher that finds the queue
 //! closed asks the stream for a new one, which wakes the stream.
 //!
-//! An idle stream has no threads. Its *alarm*, which the idle policy runs, wakes it when a timer or retention
-//! is due. The policy limits how many streams are active, and how many of those count as *waking*.
+//! An idle stream has no threads. The idle policy's alarm wakes it when a timer or retention is due.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -96,7 +95,6 @@ impl Activity {
         }
     }
 
-    /// Stops counting the stream as waking, so that another stream may wake.
     pub(super) fn finish_waking(&mut self) {
         self.waking_ends = None;
         self.permit.finish_waking();
@@ -115,7 +113,7 @@ impl Activity {
             return usual.max(FIRST_EVENT_TIMEOUT);
         }
         // The stream has woken for a timer or for retention, and expects no event, so it can soon go idle
-        // again. `CROWDED_TIMEOUT` is the short timeout that streams get when many of them are active.
+        // again.
         usual.min(CROWDED_TIMEOUT)
     }
 
@@ -142,8 +140,6 @@ impl Activity {
     /// Returns how long the stream has been without a new event. `next` is the stream's next sequence.
     fn update_quiet_time(&mut self, next: Sequence) -> Duration {
         let now = Instant::now();
-        // Only a limited number of streams may be waking at once. This stream counts among them until
-        // `waking_ends`, and then makes room for another.
         if self.waking_ends.is_some_and(|waking_ends| waking_ends <= now) {
             self.finish_waking();
         }
@@ -260,9 +256,8 @@ impl StreamCore {
         true
     }
 
-    /// Suspends the journal, and frees what the stream doesn't need while idle. `epoch` counts the writer's
-    /// failures, and is kept for the next queue. Returns `Stopped::Closed` if the stream was closed
-    /// meanwhile. Fails if the journal can't be suspended.
+    /// Suspends the journal, and frees what the stream doesn't need while idle. Returns `Stopped::Closed` if
+    /// the stream was closed meanwhile. Fails if the journal can't be suspended.
     pub(super) fn suspend(
         &self,
         _paused_timers: MutexGuard<'_, ()>,
@@ -272,13 +267,10 @@ impl StreamCore {
         let journal = journal.suspend().map_err(|error| error.to_string())?;
         *lock(&self.tail) = journal.tail();
         // Retention removes events in the background, and `journal.suspend()` has waited for it to finish.
-        // Now save the ids of the removed events (`Options::keep_ids`), and delete their index files.
         let has_unsaved_ids = !self.save_removed_ids();
         self.remove_expired_index_files();
-        // Save the timers' file, if that lets retention remove events or speeds up the next opening.
         self.timers.save_if_useful();
         self.update_retention();
-        // Free memory and files. The hook from `Stream::on_idle` lets the stream's user do the same.
         self.window.clear();
         // A publisher may hold the ids while it waits for the stream to wake.
         if let Some(mut ids) = try_lock(&self.ids) {
@@ -318,7 +310,6 @@ impl StreamCore {
         self.enter_idle(self.state(), idle);
     }
 
-    /// Sets the state to idle, and sets the alarm that wakes the stream when a timer or retention is due.
     fn enter_idle(&self, mut state: MutexGuard<'_, State>, mut idle: Idle) {
         if self.options.is_nested {
             // This stream, such as one for dead letters, lies in another stream's directory. That stream's
@@ -329,7 +320,6 @@ impl StreamCore {
         self.set_idle(true);
         self.set_alarm(&mut state, Duration::ZERO);
         drop(state);
-        // Let the threads and tasks that wait on `signal` see the new state. This doesn't wake the stream.
         self.signal.wake();
     }
 

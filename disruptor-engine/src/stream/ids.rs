@@ -3,12 +3,7 @@
 //! They are rebuilt from the journal when a stream is opened, and from the replicated events on a standby.
 //! `kept_ids` adds some whose events retention has removed, and `old_ids` those that are older.
 //!
-//! - A *plain id* is the id of a single event. An *idempotency key* covers all events of a request.
-//! - A request may take several publish calls, and several requests may share a key as numbered *parts*.
-//! - An event's *position* is its part and its index in that part. Its *digest* is a hash of its content.
-//! - `Next` says what follows an event under its key: another event, another part, nothing, or unknown.
-//! - The *window* is the number of recent sequences whose ids stay in this table.
-//! - Releases up to 63fbeac gave a request's events plain ids: `KEY`, `KEY/1`, and so on.
+//! Releases up to 63fbeac gave a request's events plain ids: `KEY`, `KEY/1`, and so on.
 
 use std::collections::{VecDeque, hash_map};
 use std::ops::Range;
@@ -39,8 +34,8 @@ const RESERVATION_STEP_BYTES: usize = 64 << 10;
 /// This many keys from the index stay in the table, so that a retry of many calls reads its events only once.
 const MAX_ADOPTED_KEYS: usize = 16;
 
-/// The keys whose last event is among the last `window` events, or isn't in the index yet. A plain id is a
-/// key with one event.
+/// The keys whose last event is among the last `window` events, or isn't in the index yet. A plain id, which
+/// is the id of a single message, is a key with one event.
 #[derive(Debug)]
 pub(crate) struct Ids {
     keys: HashMap<Arc<str>, Entry>,
@@ -373,7 +368,6 @@ impl Ids {
         Ok(StoredPrefix { events: digests.len(), last })
     }
 
-    /// Returns what is stored of the request with this key.
     #[inline]
     fn earlier_attempts(&self, key: IdempotencyKey<'_>) -> EarlierAttempts<'_> {
         let entry = self.find_request(key.key);
@@ -517,7 +511,6 @@ impl Ids {
         if is_in_same_batch { Origin::PlainInBatch } else { Origin::Plain }
     }
 
-    /// Returns the last event under `id`, if its entry has the origin `Plain`.
     #[inline]
     fn last_of_plain_id(&mut self, id: &str) -> Option<&mut KnownEvent> {
         Some(&mut self.keys.get_mut(id).filter(|entry| entry.origin == Origin::Plain)?.last)
@@ -598,7 +591,6 @@ impl Ids {
         self.correct_reservation();
     }
 
-    /// Evicts the keys whose last event is below `end`.
     fn evict_below(&mut self, end: Sequence) {
         while self.expiry_queue.front().is_some_and(|(oldest, _)| *oldest < end) {
             let (queued_sequence, key) = self.expiry_queue.pop_front().expect("there is one");

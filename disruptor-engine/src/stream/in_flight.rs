@@ -3,10 +3,6 @@
 //! Tracking begins with a stream's first conditional append. Publishers record their keys while they hold the
 //! queue's lock, and a conditional append checks the records under the same lock, so no event can get in
 //! between unnoticed.
-//!
-//! A *check* is one conditional append's test of its condition. It looks up the committed events in the
-//! index, and all later events in these records. An *epoch* is a period of the stream that ends when its
-//! journal fails.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,14 +47,11 @@ impl InFlight {
 
     /// Records the keys of newly published events, so that conditional appends can see them before they are
     /// committed. The queue must be locked.
-    ///
-    /// `first` is the sequence of the first event, and `epoch` is how often the journal has failed.
     #[inline]
     pub(super) fn record_keys(&self, events: Encoded<'_>, epoch: usize, first: Sequence, signal: &Signal) {
         // Relaxed: the queue's lock orders this load and the store in `start_tracking`.
         if self.is_tracking.load(Ordering::Relaxed) {
             let mut records = self.records();
-            // Drop the records of committed events, unless a conditional append still needs them.
             records.forget_below(signal.committed());
             let end = first + events.ends.len() as Sequence;
             let mut last_key = None;
@@ -122,8 +115,8 @@ impl Records {
 
     /// Whether an event with this key may be at the sequence `from` or later.
     ///
-    /// `epoch` is how often the journal has failed. Events from before the last failure are ignored: they are
-    /// either lost, or below the first sequence of the current queue.
+    /// Events of earlier epochs are ignored: they are either lost, or below the first sequence of the current
+    /// queue.
     pub(super) fn may_have_key(&self, key: &str, epoch: usize, from: Sequence) -> bool {
         let hash = hash(key.as_bytes());
         // False positives are possible. Two keys can have the same hash, and `record.end` is the end of the

@@ -1,11 +1,9 @@
 //! Appends a publisher's encoded events to the stream's current queue.
 //!
 //! A queue closes for good when the stream goes idle or its journal fails, and the stream later opens a new
-//! one. A queue's *epoch* counts the journal's failures before it. The sequences of lost events are used
-//! again, so it takes both an epoch and a sequence to identify a published event.
+//! one.
 //!
-//! Events arrive as one buffer, `stored`, and `ends` has the offset at which each event ends. A *batch* is
-//! such a buffer in the queue, and publishers append to the last one, the *open batch*.
+//! Events arrive as one buffer, `stored`, and `ends` has the offset at which each event ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,7 +95,7 @@ impl Inlet {
     }
 
     /// Calls `append` with the stream's queue, and again with the next queue if the first has closed. Returns
-    /// the queue's epoch (the number of journal failures before it), and the result of `append`.
+    /// the queue's epoch, and the result of `append`.
     ///
     /// `waits` says whether to wait for an idle stream to wake. `previous` is the receipt of an earlier
     /// event. If a journal failure has lost that event, this fails without appending.
@@ -126,9 +124,8 @@ impl Inlet {
         }
     }
 
-    /// Appends encoded events to the queue. `stored` has their bytes, and `ends` has the offset at which each
-    /// one ends. If `waits` is true, this waits for room. The events' sync may be delayed by up to
-    /// `self.linger`.
+    /// Appends encoded events to the queue. If `waits` is true, this waits for room. The events' sync may be
+    /// delayed by up to `self.linger`.
     ///
     /// `previous` is the receipt of an earlier event. If a journal failure has lost that event, this fails
     /// without appending.
@@ -200,7 +197,6 @@ impl StreamCore {
         let is_for_publisher = true;
         self.wake_if_idle(&mut state, is_for_publisher)?;
         match &*state {
-            // There is no open queue yet. `Full` tells the caller to try again.
             State::Suspending(_) | State::Idle(_) | State::Waking => Err(PublishError::Full),
             State::Open(queue) if !queue.is_open() => {
                 Err(PublishError::Unavailable { reason: "the journal has just failed".to_owned() })
@@ -223,7 +219,6 @@ impl StreamCore {
         let reservation = self.reserve_memory(queue, events, waits)?;
         let mut appender =
             if waits { self.lock_once_not_full(queue)? } else { queue.try_append(events.ends.len())? };
-        // The appender passes the reservation on to the queue, together with the events.
         appender.reservation = reservation;
         Ok(appender)
     }
@@ -302,7 +297,7 @@ impl StreamCore {
     /// first event. Their sync to disk may be delayed by `linger`, so that more events share that sync.
     #[inline]
     pub(super) fn publish_added(&self, appender: Appender<'_>, events: usize, linger: Duration) -> Sequence {
-        // A *live* consumer has caught up and waits for these events, so it rules out a delay.
+        // A live consumer waits for these events, so it rules out a delay.
         if linger.is_zero() || self.has_live_consumers() || self.has_write_ahead_log() {
             return appender.finish(events, Duration::ZERO);
         }

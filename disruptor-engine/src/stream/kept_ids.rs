@@ -1,11 +1,11 @@
 //! Saves the ids of [`Options::keep_ids`](crate::Options::keep_ids), so that they outlive their events.
 //!
 //! A stream drops a message whose id it knows, as a duplicate. It keeps a table of the ids of its last
-//! events, the *id window*, and rebuilds them from those events when it opens. But a publisher that has
-//! crashed may send its events again much later, after retention has removed them. So the ids are also saved
-//! in notes, in the format of `id_notes`. When that happens depends on who decides on retention:
+//! `id_window` events, and rebuilds them from those events when it opens. But a publisher that has crashed
+//! may send its events again much later, after retention has removed them. So the ids are also saved in
+//! notes, in the format of `id_notes`. When that happens depends on who decides on retention:
 //!
-//! - With *shared* retention, the leader decides for all replicas. It saves the ids before it proposes to
+//! - With shared retention, the leader decides for all replicas. It saves the ids before it proposes to
 //!   remove one of their events.
 //! - Otherwise the journal removes events by itself, and the writer saves their ids at retention's next turn.
 //!   A stream that goes idle or closes has no next turn, so it saves them at that moment. It also saves them
@@ -47,8 +47,7 @@ impl StreamCore {
         }
     }
 
-    /// Reads the saved ids (`Options::keep_ids`) from their notes. Adds the ids of removed events to
-    /// `self.ids`, by which the stream detects duplicates.
+    /// Adds the saved ids of removed events to `self.ids`.
     pub(super) fn load_kept_ids(&self) {
         let mut ids = Vec::new();
         for number in 0..NOTES {

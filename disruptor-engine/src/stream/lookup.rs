@@ -4,9 +4,6 @@
 //! background thread does most of that work in advance. If the index can't be written, lookups scan the rest
 //! of the journal instead. If the journal can't be written, they also search the committed events that only a
 //! write-ahead log has.
-//!
-//! The index stores only hashes of keys, so a *hit* is an event that may have the key. `Tail` is the handle
-//! for reading the journal.
 
 use std::io;
 use std::ops::Range;
@@ -59,7 +56,6 @@ pub(super) struct UpdateTrigger {
 }
 
 impl UpdateTrigger {
-    /// Counts a written event towards the next update of the index, and notes whether it has a key.
     #[inline]
     pub(super) fn add(&mut self, event: &[u8]) {
         self.has_keys = self.has_keys || Event::key_of(event).is_some();
@@ -271,8 +267,6 @@ impl StreamCore {
             *loaded = None;
             return Ok(Progress::Failed);
         }
-        // `fence.guard` runs the closure only while this stream owns the directory, and otherwise returns
-        // `Fenced`.
         let extended = self.consumers.fence.guard(|| self.load_and_extend_index(loaded, tail, target));
         let progress = match extended {
             Ok(progress) => progress,
@@ -288,7 +282,6 @@ impl StreamCore {
         Ok(progress)
     }
 
-    /// Loads the index if necessary, and indexes some of the events below `target`.
     fn load_and_extend_index(
         &self,
         loaded: &mut Option<Box<Index>>,
@@ -363,7 +356,6 @@ impl StreamCore {
         // The lookup covers the indexed events below `target`. If retention has removed all of those, `first`
         // can be above `target`, and `max` makes the range empty.
         let end = index.end().min(target).max(first);
-        // An idle stream keeps no index in memory.
         if self.is_idle() {
             self.unload_index(&mut loaded);
         }
@@ -467,7 +459,6 @@ impl StreamCore {
         // The index divides the events into blocks. It only finds the first block that has an event at or
         // after `time`. The loop below finds the event itself.
         let find_block = |index: &Index| index.find_time(time);
-        // `look_up` can stop indexing as soon as `find_block` returns a block.
         let has_found_block = Option::is_some;
         let Lookup { found: block, indexed } = self.look_up(end, &find_block, Some(has_found_block))?;
         let mut events = match block {
@@ -487,7 +478,6 @@ impl StreamCore {
     }
 }
 
-/// Whether a stored event has a time at or after `time`.
 fn is_at_or_after(event: &[u8], time: u64) -> bool {
     Event::time_of(event).is_some_and(|event_time| event_time >= time)
 }

@@ -7,9 +7,8 @@
 //!    keeps all events for now, because the positions that limit retention aren't known yet.
 //! 2. The event ids, by which duplicates are detected, are rebuilt from the recent events, and from those
 //!    that the index of ids lacks. So are the timers that the timer file lacks.
-//! 3. The consumers are loaded. A *confirmer* is a consumer that replicates the events, and commits wait for
-//!    it, so its position shows which events are committed. With a write-ahead log, such as Raft's, all
-//!    events in the journal are committed, because the journal gets no others.
+//! 3. The consumers are loaded. The confirmer's position shows which events are committed. With a write-ahead
+//!    log, such as Raft's, all events in the journal are committed, because the journal gets no others.
 //! 4. Positions, timers and groups that are ahead of the events are rolled back, as `history` explains.
 //! 5. Only then does retention learn which events it may remove.
 
@@ -46,7 +45,6 @@ pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore
     let max_event_bytes = journal_options(&options).max_event_bytes();
     let options = options.max_event_at_most(max_event_bytes);
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
-    // A stream that can go idle also starts idle. Its threads start when something wakes it.
     if options.idle_policy().is_some() {
         return start_without_threads(options, directory);
     }
@@ -106,8 +104,7 @@ fn start_unavailable(
     Ok(core)
 }
 
-/// Restores the state of a stream whose journal has just been opened. `tail` is the handle for reading that
-/// journal.
+/// Restores the state of a stream whose journal has just been opened.
 fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCore>, Error> {
     let parts = read_parts(&options, &directory, &tail)?;
     let Parts { next, committed, .. } = parts;
@@ -119,8 +116,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
         // Normally the next commit tells it, but on a full disk that commit may never come. So tell it now.
         core.timers.commit(committed);
     }
-    // Some event ids must stay known after their events are removed (`Options::keep_ids`). Load and save
-    // those ids before retention runs.
+    // Load and save the kept ids before retention runs.
     core.open_kept_ids();
     // In a replicated stream, the leader proposes which old events to remove. The stored proposal may never
     // have reached the other replicas, so retention must not act on it yet.
@@ -160,13 +156,11 @@ fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts,
     let id_index = IdIndex::open(directory, options, tail)?;
     id_index.remove_expired(tail);
     let mut ids = Ids::new(options.id_window).charged_to(&options.memory).indexed_by(&id_index);
-    // `findings` collects the damage and the repairs that turn up while the files are read.
     let findings = options.findings.clone().unwrap_or_default();
     let timers = Timers::open_or_rebuild(directory, tail.first_sequence()?, &findings)?;
     restore(tail, &mut ids, &id_index, &timers)?;
     let consumers = Consumers::open(directory, options.order.as_deref(), options.memory.clone(), findings)?;
-    // `commit_after` names the confirmer: a consumer that must handle an event before the event counts as
-    // committed. Without a confirmer, every stored event is committed.
+    // Without a confirmer, every stored event is committed.
     let Some(confirmer_name) = options.commit_after.as_deref() else {
         return Ok(Parts { next, committed: next, confirmer: None, consumers, timers, ids, id_index });
     };
@@ -246,7 +240,6 @@ fn restore(tail: &Tail, ids: &mut Ids, id_index: &IdIndex, timers: &Timers) -> R
         if sequence >= timers.covered_end() {
             timers.replay(&event, stored.bytes);
         }
-        // An id is an optional field, so an event without such fields needn't be parsed.
         if event.has_fields() && sequence >= ids_from {
             ids.add_stored(&event);
         }
@@ -262,7 +255,6 @@ impl StreamCore {
     ) -> Result<(), Error> {
         let thread = |name: &str| thread::Builder::new().name(name.to_owned()).stack_size(STACK_BYTES);
         let core = Arc::clone(self);
-        // The timer thread exits once `retire_thread` has changed this generation number.
         let generation = self.timers.generation();
         let timer_thread = background::spawn(thread("stream-timers"), move || timer::run(&core, generation));
         let timer_thread = timer_thread.map_err(Error::Thread)?;
@@ -281,8 +273,6 @@ impl StreamCore {
 
     /// Stops accepting events. Events that are already published are still committed.
     pub(super) fn close(&self) {
-        // Consumers may outlive the stream. From here on, each of their writes first checks that no other
-        // owner has opened the directory.
         self.consumers.fence.close();
         let before = std::mem::replace(&mut *self.state(), State::Closed);
         match before {
@@ -292,7 +282,6 @@ impl StreamCore {
             // `Closed`, and closes it.
             _ => {}
         }
-        // Wake everything that waits on the stream, so that it notices the closing.
         self.signal.wake();
         self.timers.wake();
         self.notes.wake();

@@ -1,9 +1,7 @@
 //! Receipts, with which publishers wait for commits and outcomes.
 //!
 //! A failure of the journal loses the events that weren't synced, and later events get their sequences. So a
-//! receipt names its event by the sequence and the *epoch*, which is the number of failures before the event
-//! was published. The stream's `signal` has the committed sequence, and the first lost sequence of each
-//! epoch. A *call* here is one call of a method that publishes.
+//! receipt names its event by the sequence and the epoch of its queue.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -226,8 +224,7 @@ impl Receipt {
         core.signal.wait_async(handled).await
     }
 
-    /// Like [`result`](Self::result), but returns `Timeout` instead of `None` while the stream is *in doubt*:
-    /// its journal has failed, and can't be read to find out whether the event is stored.
+    /// Like [`result`](Self::result), but returns `Timeout` instead of `None` while the stream is in doubt.
     fn result_unless_broken(&self, core: &StreamCore) -> Option<Result<Sequence, CommitError>> {
         match self.result(core) {
             None if core.signal.is_in_doubt() => Some(Err(CommitError::Timeout)),

@@ -4,7 +4,7 @@
 //! stored, so publishers get their answers at once. While the disk is full, the journal stays in this state:
 //! it is locked, consumers read it, and retention removes what they have finished.
 //!
-//! Each failure ends an *epoch*. The next one begins after these steps, which are repeated until all succeed:
+//! Each failure ends an epoch. The next one begins after these steps, which are repeated until all succeed:
 //!
 //! 1. `reopen_and_record_loss` reads the journal's end. It commits the events that turn out to be stored, and
 //!    forgets the ids and the timers of the lost ones. It refuses a journal that lacks synced events.
@@ -12,7 +12,7 @@
 //! 3. `resume_writing` opens the writer and a new queue, whose events get the lost sequences.
 //!
 //! The order matters: no sequence is used again before its loss is recorded. While the journal can't even be
-//! read, nobody knows which events are stored. They are then *in doubt*, and aren't reported as lost.
+//! read, nobody knows which events are stored. They are then in doubt, and aren't reported as lost.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -88,7 +88,6 @@ impl StreamCore {
             let Some(new_writer) = self.recover(epoch, reason, suspended_journal.take()) else { break };
             writer = Ok(new_writer);
         }
-        // The stream is closed.
         self.announce_end();
     }
 
@@ -132,7 +131,6 @@ impl StreamCore {
             Recovery::Unopened => match self.reopen_and_record_loss(epoch) {
                 Ok(journal) => journal,
                 Err(error) => {
-                    // Tell the publishers that nobody knows yet whether their events are stored.
                     self.signal.mark_in_doubt();
                     self.set_unavailable(&error.to_string());
                     return ControlFlow::Continue(Recovery::Unopened);
@@ -175,7 +173,6 @@ impl StreamCore {
     pub(super) fn set_unavailable(&self, reason: &str) {
         match &mut *self.state() {
             State::Closed => {}
-            // `explain` adds advice if the reason is a limit of the OS.
             state => *state = State::Unavailable(system::explain(&reason)),
         }
         self.signal.wake();
@@ -235,7 +232,6 @@ impl StreamCore {
 
     /// Makes readers use this reopened journal, and announces that its events are on the disk.
     fn commit_stored_events(&self, journal: &Suspended) {
-        // `window` caches recent batches in memory, and `tail` is the readers' handle of the journal's files.
         self.window.clear();
         *lock(&self.tail) = journal.tail();
         match &self.unwritten {
@@ -255,7 +251,6 @@ impl StreamCore {
         let round_at_start = self.retention_round();
         self.update_retention();
         journal.apply_retention()?;
-        // If the replicas share their retention, the leader proposes that they all remove the expired events.
         self.propose_retention(self.expirable_end(&journal.tail()), round_at_start);
         self.remove_expired_index_files();
         self.erase_leftovers();

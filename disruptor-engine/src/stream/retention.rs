@@ -4,20 +4,19 @@
 //! those that a consumer needs now or after a restart, those that the file of timers doesn't cover, and those
 //! under a hold. Keeping too much is always safe, so a step that fails only removes less.
 //!
-//! A *hold* is a publisher's request to keep its next events for some time. A stream that opens rebuilds its
-//! message ids from its events, so it forgets the ids of removed events, unless `Options::keep_ids` has saved
-//! them. Holds and saved ids reach back only over the *id window*, a fixed number of the latest events.
+//! A stream that opens rebuilds its message ids from its events, so it forgets the ids of removed events,
+//! unless `Options::keep_ids` has saved them. Holds and saved ids reach back only over the id window.
 //!
 //! With [`Options::share_retention`](crate::Options::share_retention), only the leader looks at ages and
 //! sizes, so that a failover never changes which events exist. The first event to keep passes three steps:
 //!
 //! 1. The leader hides the earlier events from readers, so that no new consumer begins among them.
-//! 2. It *proposes* the sequence, by saving it in a note.
-//! 3. Once that note is replicated, the sequence is *decided*, and each replica removes the segments before
-//!    it. Replicas have different segments, so each also hides what is left of the earlier events.
+//! 2. It proposes the sequence, by saving it in a note.
+//! 3. Once that note is replicated, the sequence is decided, and each replica removes the segments before it.
+//!    Replicas have different segments, so each also hides what is left of the earlier events.
 //!
 //! A proposal rests on what the consumers needed a moment ago. A group that moves back, or a change of role,
-//! can make that wrong. Each of them begins a new *round*, and a proposal of an earlier round is dropped.
+//! can make that wrong. Each of them begins a new round, and a proposal of an earlier round is dropped.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -49,7 +48,7 @@ pub(crate) struct SharedRetention {
     is_expiry_suspended: AtomicBool,
 }
 
-/// Keeps the events from `first` on.
+/// A publisher's request to keep the events from `first` on for some time.
 #[derive(Debug)]
 struct Hold {
     first: Sequence,
@@ -80,7 +79,6 @@ impl State {
         self.proposed > self.decided
     }
 
-    /// Begins a new round. A proposal that was begun earlier, and hasn't hidden its events yet, is dropped.
     fn invalidate_unfinished_proposals(&mut self) {
         self.round += 1;
     }
@@ -109,7 +107,6 @@ impl Drop for RetentionPause<'_> {
 impl StreamCore {
     /// Keeps retention from deciding to remove further events, until the returned guard is dropped.
     pub(crate) fn pause_retention(&self) -> RetentionPause<'_> {
-        // With shared retention, the leader proposes no removal while this count is above 0.
         lock(&self.retention.state).pauses += 1;
         // Without shared retention, the journal removes old segments by itself, if there is a limit by age or
         // size. But it stops at a segment that is being read, so a reader at the oldest event keeps them all.
@@ -163,7 +160,6 @@ impl StreamCore {
         }
         let first = self.signal.committed();
         assert!(holds.back().is_none_or(|last| last.first <= first), "the oldest hold keeps the most");
-        // `HOLD_SLACK` makes the hold last a little longer, so that the next requests need no new hold.
         holds.push_back(Hold { first, until: until + HOLD_SLACK });
         drop(holds);
         self.update_retention();
@@ -181,7 +177,7 @@ impl StreamCore {
         Some(oldest.first.max(self.id_window_start()))
     }
 
-    /// Returns the round, a counter that rises when a pause of retention ends or the replica's role changes.
+    /// Returns the current round.
     ///
     /// Call this before looking at what consumers need, and pass the result to
     /// [`propose_retention`](Self::propose_retention). That method proposes nothing if the round has changed.
@@ -197,8 +193,6 @@ impl StreamCore {
     /// that its leader has let expire.
     pub(crate) fn update_retention(&self) {
         let State { leads, proposed, decided, .. } = self.retention_state();
-        // `proposed`: the leader wants all replicas to remove the events below this sequence.
-        // `decided`: the latest such sequence that is known to be replicated, and so may be acted on.
         let expired_below = decided.max(self.removed_on_leader_below());
         // A standby's copies of the consumers' positions can be out of date. So a standby keeps no expired
         // events for a consumer that is able to skip them, such as a group.
@@ -276,10 +270,8 @@ impl StreamCore {
         self.update_retention();
     }
 
-    /// Reads the retention note, a small stored value with the first event that the leader has proposed to
-    /// keep. Returns `None` if the note is missing or unreadable.
+    /// Returns the proposal in the retention note, or `None` if the note is missing or unreadable.
     fn read_retention_note(&self) -> Option<Sequence> {
-        // A note is stored as the snapshot of a consumer with the note's name.
         let note = self.consumers.get(RETENTION_NOTE)?;
         let Ok(Some((_, bytes))) = note.load_snapshot() else { return None };
         let encoded: [u8; 8] = bytes.try_into().ok()?;
@@ -293,8 +285,6 @@ impl StreamCore {
             return;
         }
         self.change_retention_role(leads);
-        // A new leader proposes that all replicas remove the events that are older than its own oldest one.
-        // On a standby, this call does nothing.
         self.propose_oldest_event();
         self.update_retention();
     }
@@ -352,7 +342,6 @@ impl StreamCore {
             return;
         }
         let Some(was_hidden_below) = self.try_hide_on_leader(first, round_at_start) else { return };
-        // Save the proposal as a note, a small value that is replicated to the standbys.
         let note = self.consumers.get_or_add(RETENTION_NOTE);
         let saved = note.and_then(|note| note.save_snapshot(self.signal.committed(), &first.to_le_bytes()));
         #[cfg(feature = "tracing")]
@@ -374,8 +363,7 @@ impl StreamCore {
     /// `chosen_in_round` is the value that `state.round` had before the caller chose `first`.
     fn try_hide_on_leader(&self, first: Sequence, chosen_in_round: u64) -> Option<Sequence> {
         let mut state = lock(&self.retention.state);
-        // `round` rises when a pause of retention ends, or this replica's role changes. After either, a
-        // consumer may need events below `first`.
+        // In a later round, a consumer may need events below `first`.
         let is_outdated = state.round != chosen_in_round;
         if state.pauses > 0 || is_outdated {
             return None;
@@ -389,7 +377,6 @@ impl StreamCore {
     /// replicated. `replicated_saves` is how many of the stream's saves of notes are replicated so far.
     pub(crate) fn decide_retention_if_replicated(&self, replicated_saves: u64) {
         let mut state = lock(&self.retention.state);
-        // The proposal was saved as a note, in the save with the number `proposal_save_number`.
         let is_replicated = replicated_saves >= state.proposal_save_number;
         if state.leads && state.has_undecided_proposal() && is_replicated {
             state.decided = state.proposed;

@@ -9,10 +9,6 @@
 //! any of its sequences is used again, so a waiter that reads the committed sequence first and the losses
 //! last never takes another event's commit for its own.
 //!
-//! A *loss* is a failure of the journal, which loses the events from some sequence on. The journal is then
-//! reopened. An *epoch* is the time between two such failures, and its number is the count of earlier
-//! failures.
-//!
 //! There are two kinds of waiters. Async tasks that wait for the commit of one event are in
 //! `commit_waiters`. All other threads and tasks listen on `changed`.
 
@@ -158,7 +154,6 @@ impl Signal {
         lock(&self.losses).get(epoch).copied()
     }
 
-    /// Whether a failure lost the event that was published as `sequence` in this epoch.
     pub(crate) fn is_lost(&self, epoch: usize, sequence: Sequence) -> bool {
         self.lost_from(epoch).is_some_and(|next| next <= sequence)
     }
@@ -181,7 +176,6 @@ impl Signal {
     /// Wakes all waiting threads and tasks, so that they check again.
     pub(crate) fn wake(&self) {
         self.changed.notify(usize::MAX);
-        // The tasks in `wait_for_commit_async` don't listen on `changed`, so wake them separately.
         let mut waiters = lock(&self.commit_waiters);
         if !waiters.tasks.is_empty() {
             // This tells `register` that the tasks' entries are gone, so that it adds them again.

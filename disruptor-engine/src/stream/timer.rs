@@ -6,9 +6,6 @@
 //!
 //! The file begins with the sequence up to which it includes all timers (8 bytes). Each timer follows, with
 //! its sequence (8 bytes), its length (8 bytes) and the stored event.
-//!
-//! A timer is *pending* until it has fired. The file *covers* the events below the sequence with which it
-//! begins, so opening the stream needn't search those events for timers.
 
 mod schedule;
 
@@ -83,7 +80,6 @@ struct NewTimer {
 }
 
 impl Pending {
-    /// Returns the time at which the next timer is due.
     fn next_due(&self) -> Option<SystemTime> {
         self.schedule.next_due()
     }
@@ -125,7 +121,6 @@ impl Timers {
             let damaged =
                 || Error::Damaged { path: path.clone(), reason: "the file contains an incomplete timer" };
             let mut fields = Fields(&bytes);
-            // The file begins with `covered_end`, and then lists the pending timers.
             pending.covered_end = fields.i64().ok_or_else(damaged)?;
             while !fields.0.is_empty() {
                 let sequence = fields.i64().ok_or_else(damaged)?;
@@ -211,7 +206,6 @@ impl Timers {
         if let Some(due) = event.due() {
             pending.schedule.insert(event.sequence, due, stored.into());
         } else if let Some(fired) = fired_timer(event) {
-            // The timer `fired` has published this event, and so is no longer pending.
             pending.schedule.remove(fired);
         }
     }
@@ -272,12 +266,10 @@ impl Timers {
         }
     }
 
-    /// Wakes the timer thread, so that it checks again.
     pub(crate) fn wake(&self) {
         self.changed.notify(usize::MAX);
     }
 
-    /// Returns the time at which the next timer is due.
     pub(crate) fn next_due(&self) -> Option<SystemTime> {
         lock(&self.pending).next_due()
     }
@@ -331,8 +323,6 @@ impl Timers {
         drop(pending);
         files::replace_checksummed(&self.path, &bytes)?;
         if has_timers {
-            // The witness is an empty file that proves that a timer file was written. Without it, a stream
-            // that loses its timer file would look like a stream without timers.
             files::add_witness(&self.path);
         }
         let mut pending = lock(&self.pending);
@@ -400,13 +390,11 @@ impl Work {
 /// Runs the timer thread, which publishes timers when they are due, and keeps their file up to date.
 /// `generation` identifies this thread.
 pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
-    // `retire_thread` changes the generation to make this thread exit.
     let is_retired = || core.timers.generation() != generation;
     let must_exit = || core.is_closed() || is_retired();
     let mut publisher = Publisher::for_timers(Arc::clone(core));
     let mut worked_at = Instant::now();
     while !must_exit() {
-        // Tell the journal which events it must keep. A new timer or a save of the file changes that.
         core.update_retention();
         let work = Work::of(core);
         let time_left = work.time_left(worked_at);
@@ -440,7 +428,6 @@ fn wait_for_work(core: &StreamCore, work: Work, time_left: Option<Duration>, mus
     wait_until(&core.timers.changed, deadline, || Work::of(core) != work || must_exit());
 }
 
-/// Sleeps for `RETRY_DELAY`, or until the stream is closed.
 fn wait_before_retry(core: &StreamCore) {
     wait_until(&core.timers.changed, Some(Instant::now() + RETRY_DELAY), || core.is_closed());
 }

@@ -1,6 +1,4 @@
 //! Waits for room in a stream's queue, and for the sync of events that linger.
-//!
-//! An event *lingers* if its publisher has let its sync wait, so that it shares a sync with later events.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -23,8 +21,7 @@ const IDLE_RETRY_INTERVAL: Duration = Duration::from_millis(1);
 pub(super) struct HasLingered(AtomicBool);
 
 impl HasLingered {
-    /// Records that an event has lingered: its publisher has allowed its sync to be delayed. The flag is
-    /// never cleared.
+    /// The flag is never cleared.
     #[inline]
     pub(super) fn set(&self) {
         // Check first, so that only the first of many publishes writes to the shared flag.
@@ -34,7 +31,6 @@ impl HasLingered {
         }
     }
 
-    /// Whether a publisher has ever allowed the sync of an event to be delayed.
     #[inline]
     fn get(&self) -> bool {
         // Relaxed: a thread that still sees `false` doesn't hurry the sync, so it merely waits longer.
@@ -59,7 +55,6 @@ impl Future for Room {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        // `changed` is ready if the stream has signalled anything since this future was created.
         if Pin::new(&mut self.changed).poll(context).is_ready() {
             return Poll::Ready(());
         }

@@ -4,9 +4,6 @@
 //! batch here finds it in the files. That lets the window drop any batch at any time, and keep none while no
 //! consumer is live. Its batches never have a gap between them, so a binary search finds an event.
 //!
-//! A consumer is *live* while it reads new batches from memory. The window's *reservation* is its part of the
-//! server's memory budget.
-//!
 //! In a stream whose commits wait for replication, the window also has events that aren't committed yet. Each
 //! consumer checks its own limit before it reads an event.
 
@@ -59,7 +56,6 @@ impl Batches {
         self.held_bytes = 0;
     }
 
-    /// Adds a batch at the end.
     fn append(&mut self, batch: Arc<Batch>) {
         // The window misses a batch that is too large, or that comes while no consumer reads from memory.
         // `list` must have no gaps, so after such a miss it starts afresh.
@@ -111,12 +107,10 @@ impl Batches {
 }
 
 impl Window {
-    /// Creates an empty window, a cache for up to `max_bytes` of recent events.
     pub(crate) fn new(max_bytes: usize, account: &Account) -> Self {
         let reservation = account.empty(Use::Windows);
         let batches = Batches { list: VecDeque::new(), event_bytes: 0, held_bytes: 0, reservation };
         let budget_for_all_windows = account.share(Use::Windows);
-        // The window won't keep a batch that is larger than this.
         let max_batch_bytes = (budget_for_all_windows / 4).max(MIN_KEPT_BYTES);
         Self { batches: RwLock::new(batches), max_bytes, max_batch_bytes }
     }

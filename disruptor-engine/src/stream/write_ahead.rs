@@ -14,10 +14,6 @@
 //!
 //! A standby has no publishers. It adds the leader's committed batches at the same end, and moves its empty
 //! queue past them, so that it can begin to lead at any time.
-//!
-//! Here *the log* always means the write-ahead log, and the *window* is the recent batches that a stream
-//! keeps in memory for its readers. An *id* is an event's id or idempotency key, by which duplicates are
-//! detected.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -392,8 +388,7 @@ impl StreamCore {
 
     /// Lets the readers and the publishers know that the events below `end` are committed.
     fn announce_commit(&self, end: Sequence) {
-        // `confirmer` is a consumer whose position marks how far the events are replicated. The write-ahead
-        // log has replicated the events below `end`, so move the position there.
+        // The write-ahead log has replicated the events below `end`, so move the confirmer there.
         if let Some(confirmer) = &self.confirmer {
             confirmer.move_to(end);
         }
@@ -444,7 +439,6 @@ impl StreamCore {
     /// Records that the write-ahead log has synced the events below `end`.
     fn set_synced(&self, inner: &mut Inner, end: Sequence) {
         assert!(end <= inner.end, "readers can find every synced event");
-        // For the latency metrics, record how long each newly synced range of events has waited.
         let count = inner.unsynced.partition_point(|unsynced| unsynced.events.end <= end);
         for Unsynced { events, since } in inner.unsynced.drain(..count) {
             // The events are committed in a later step, so have that wait measured too.
@@ -529,7 +523,6 @@ impl WriteAhead {
             unwritten.push(Arc::clone(batch));
         }
         let events = first..unwritten.end;
-        // Remember when the first event was published, so that `set_synced` can measure the sync's latency.
         if let Some(since) = taken.since {
             unwritten.unsynced.push_back(Unsynced { events, since });
         }

@@ -8,7 +8,7 @@
 //! A failed write is never retried here, because the disk may have any part of it. The writer abandons its
 //! queue and ends, and `recovery` reads from the disk which events are stored.
 //!
-//! A stream that is replicated by Raft has a *write-ahead log*, which takes the queue's batches in place of
+//! A stream that is replicated by Raft has a write-ahead log, which takes the queue's batches in place of
 //! this thread. The thread then writes only the events that this log has committed, which wait in
 //! `Unwritten`.
 
@@ -69,8 +69,6 @@ impl RetentionSchedule {
         // The first run is due at once. An idle stream may have woken only to apply retention, or the disk
         // may be full.
         let due_at = period.map(|_| Instant::now());
-        // With `shares_retention`, the leader decides for all replicas which events to remove. The journal
-        // then only reports, through its `Tail`, which events it would remove.
         let shared_tail = if core.options.shares_retention { Some(journal.tail()) } else { None };
         Self { period, due_at, shared_tail, expirable_end_at_last_run: 0 }
     }
@@ -134,9 +132,8 @@ struct Leftovers {
 
 impl StreamCore {
     /// Creates a queue for publishers in front of this journal, and returns the writer of that queue. No
-    /// event is written until the writer [runs](Writer::run). `epoch` counts the failures of earlier writers.
+    /// event is written until the writer [runs](Writer::run).
     pub(super) fn open_queue(self: &Arc<Self>, journal: Journal, epoch: usize) -> Writer {
-        // `tail` is the stream's handle for reading the journal and for controlling its retention.
         *lock(&self.tail) = journal.tail();
         // The journal was just opened, so tell it which events to keep.
         self.update_retention();
@@ -149,7 +146,6 @@ impl StreamCore {
             }
             None => create(journal.next_sequence()),
         };
-        // The memory of the queue and the journal counts against the budget as long as the writer exists.
         let running_memory = self.options.memory.charge(Use::Pipelines, self.options.running_bytes());
         // Hand the queue to the publishers. If the stream was closed meanwhile, close the queue instead, so
         // that the writer ends at once.
@@ -201,7 +197,6 @@ impl Writer {
         let mut idle_check = activity.map(IdleCheck::new);
         loop {
             let idle_check_at = idle_check.as_ref().map(|check| check.due_at);
-            // Wait for events only until retention or the idle check is due, whichever comes first.
             let deadline = [retention.due_at, idle_check_at].into_iter().flatten().min();
             // After a failed write, close the queue at once, so that it accepts no further events.
             let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
@@ -228,19 +223,14 @@ impl Writer {
 
     /// Applies retention once, and schedules the next time.
     fn apply_retention(&mut self, schedule: &mut RetentionSchedule) {
-        // Read this counter first. It rises if the replica's role changes or a pause of retention ends, and
-        // `propose_retention` then drops this run's proposal as outdated.
+        // Read the round first, so that `propose_retention` drops a proposal that becomes outdated meanwhile.
         let round_at_start = self.core.retention_round();
-        // Tell the journal which events it must keep.
         self.core.update_retention();
         // An error can be ignored here. The next write then fails too, which reopens the journal.
         let _ = self.journal.apply_retention();
-        // With `Options::share_retention`, the journal has only reported which events it would remove.
-        // Propose that all replicas remove them.
         let first_to_keep = schedule.expirable_end(&self.core);
         schedule.expirable_end_at_last_run = first_to_keep;
         self.core.propose_retention(first_to_keep, round_at_start);
-        // With `Options::keep_ids`, the ids of removed events must outlive the events.
         self.core.save_removed_ids();
         self.core.remove_expired_index_files();
         self.core.erase_leftovers();
@@ -285,7 +275,6 @@ impl Writer {
         let first = self.journal.next_sequence();
         let end = self.waiting.batches.last().map_or(first, Batch::end);
         self.append_waiting(end)?;
-        // The events are on disk, so give their memory back to the budget.
         self.waiting.reservations.clear();
         let Leftovers { last_batch_bytes, last_batch_events, reusable } = self.hand_to_readers();
         self.announce_sync(first..end);
@@ -306,7 +295,6 @@ impl Writer {
         let last_batch_events = batches.last().map_or(0, |batch| batch.ends().len());
         let mut reusable = None;
         for batch in batches.drain(..) {
-            // `push` may return a batch that nobody needs any more, such as one that it has evicted.
             let freed =
                 if self.core.has_live_consumers() { self.core.window.push(batch) } else { Some(batch) };
             if freed.is_some() {
@@ -339,14 +327,13 @@ impl Writer {
             assert_eq!(batch.first(), journal.next_sequence(), "the queue has no gaps");
             lock(&core.recent_times).add(batch);
             for (sequence, event) in (batch.first()..).zip(batch.iter()) {
-                // A timer is an event that is due at a later time. On a leader, register the timer before the
-                // write, because even a failed write may store the event.
+                // On a leader, register the timer before the write, because even a failed write may store the
+                // event.
                 if !is_standby && Event::is_timer(event) {
                     core.timers.add_uncommitted(sequence, event);
                 }
                 let is_last = sequence + 1 == end;
                 ids.add(sequence, event);
-                // `is_joined` means that this event and the next must both be stored, or neither.
                 append_event(journal, event, batch.is_joined(sequence), is_last)
                     .map_err(|error| error.to_string())?;
                 // A standby fires no timers. It only tracks which timers are pending on the leader.
@@ -377,7 +364,6 @@ impl Writer {
         let waiting_bytes = unwritten.bytes().saturating_sub(written_bytes);
         unwritten.set_lacks_room(self.journal.is_disk_nearly_full(waiting_bytes as u64));
         let Some(end) = end else { return Ok(taken) };
-        // Keep the batches in the window, the cache that live consumers read.
         if self.core.has_live_consumers() {
             for batch in batches {
                 self.core.window.push(batch);

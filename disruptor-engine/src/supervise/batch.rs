@@ -1,11 +1,6 @@
 //! Runs one batch of a supervisor: passes events to the task, and counts their outcomes.
 //!
-//! The supervisor *offers* each event to the task. The task may *pass* it on to downstream consumers, filter
-//! it out, *reject* it with a reason that is stored, *skip* it as not meant for this task, or *defer* it to
-//! the next batch. An event counts as *taken* unless it is skipped or deferred.
-//!
-//! `consumer.next` is the next event to read, and `handled.position` is the first event that isn't handled
-//! yet. Events below the position are read again only in a *replay*, which rebuilds the task's state.
+//! Events below the position are read again only in a replay, which rebuilds the task's state.
 
 use std::time::Instant;
 
@@ -28,7 +23,7 @@ struct Tally {
     counts: Counts,
     /// The number of the batch's events that the task itself has filtered out or rejected.
     withheld: u64,
-    /// The last event that the task has taken.
+    /// The last event that the task has taken, which means neither skipped nor deferred.
     last_taken: Sequence,
 }
 
@@ -63,8 +58,6 @@ impl<T: Task> Supervisor<T> {
     /// Offers the task a batch of up to `max_events`, and finishes it. Returns false if there are no events.
     pub(super) fn handle_batch(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let begin = self.batch.begin;
-        // `isolated` holds the events that are suspected of a failure. Each gets a batch of its own, to find
-        // the one that fails.
         let max_events = if self.isolated.contains(&begin) { 1 } else { max_events };
         let mut tally = Tally { counts: self.handled.counts, withheld: 0, last_taken: begin };
         let stop_cause = self.fill_batch(max_events, now, &mut tally)?;
@@ -148,7 +141,6 @@ impl<T: Task> Supervisor<T> {
         self.batch.taken >= max_events || self.task.is_full()
     }
 
-    /// Returns the exclusive end of the sequences that the batch may read.
     #[inline]
     fn end_of_batch(&self) -> Sequence {
         let begin = self.batch.begin;
@@ -271,7 +263,6 @@ impl<T: Task> Supervisor<T> {
             Outcome::Rejected(_) => tally.count_rejected(),
             Outcome::Handled | Outcome::Withheld { .. } => return Ok(()),
         }
-        // Undo the count from when the task passed the event.
         tally.counts.passed -= 1;
         self.store_refusal(sequence, outcome)
     }

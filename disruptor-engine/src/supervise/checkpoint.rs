@@ -14,10 +14,6 @@
 //! restart that finds a snapshot ahead of the position therefore moves the position up to it.
 //!
 //! A state that can't be restored halts the task, because going on without it would give wrong results.
-//!
-//! In `Supervisor`, `handled` is the position in memory, and `stored` is the position on the disk. Each has
-//! *counts*: how many of the earlier events were passed, filtered, expired and so on. `consumer.next` is the
-//! next event to read, which is below the position during a replay.
 
 use std::io;
 use std::time::Instant;
@@ -38,7 +34,6 @@ enum Load {
     Ignored,
 }
 
-/// Whether an error from `Task::load` says that the task doesn't support snapshots.
 fn is_unsupported(error: &BoxError) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
 }
@@ -60,7 +55,6 @@ impl<T: Task> Supervisor<T> {
         // This is `None` for a stateless task, which has nothing to replay.
         let replay_from = self.restore(starts_stateful)?;
         self.consumer.next = replay_from.unwrap_or(self.handled.position);
-        // Count the events until the next snapshot from here.
         self.snapshots.restart_at(self.consumer.next);
         // A task that has loaded a snapshot has state, even if it has started stateless.
         self.has_state = Some(replay_from.is_some());
@@ -125,7 +119,6 @@ impl<T: Task> Supervisor<T> {
         Ok(Some(first_received))
     }
 
-    /// Passes a snapshot's state to the task.
     fn load_state(&mut self, state: &[u8], starts_stateful: bool) -> Result<Load, Failure> {
         let result = catch(|| match self.task.load(state) {
             Ok(()) => Ok(Load::Loaded),
@@ -143,7 +136,6 @@ impl<T: Task> Supervisor<T> {
         self.handled.counts.expired.cast_signed()
     }
 
-    /// Returns the oldest event that the stream still has.
     fn first_retained(&self) -> Result<Sequence, Failure> {
         self.consumer.core.first_sequence().map_err(retried_without_limit)
     }
@@ -189,7 +181,6 @@ impl<T: Task> Supervisor<T> {
         )
     }
 
-    /// Returns the advice, for an error message, on how to discard the task's state and start again.
     fn start_over_advice(&self) -> String {
         format!("rename `{}` to start over with an empty state at the oldest event", self.named.name)
     }

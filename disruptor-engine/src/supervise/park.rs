@@ -1,9 +1,8 @@
 //! Lets a supervisor give up its thread while its stream is idle.
 //!
-//! To *park* is to return `Poll::Pending` from `run_until_idle`, after arranging for a waker to be woken when
-//! there may be work. It doesn't block the thread, as `thread::park` does. Two things can be idle:
-//! `Step::Idle` means that this supervisor has nothing to do, while an idle stream has been unused for so
-//! long that it has dropped its queue and its threads.
+//! Parking doesn't block the thread: `run_until_idle` returns `Poll::Pending`, and a waker is woken when
+//! there may be work. `Step::Idle` says only that this supervisor has nothing to do, and not that its stream
+//! is idle.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -71,8 +70,6 @@ impl<T: Task> Supervisor<T> {
             self.run();
             return Poll::Ready(());
         };
-        // To *park* is to return `Poll::Pending`, which gives up this thread. A supervisor that has just been
-        // woken doesn't park again for `MIN_THREAD_TIME`.
         let mut keeps_thread_until = Instant::now();
         let was_parked = parking.wake_ups.is_some();
         if was_parked {
@@ -98,7 +95,6 @@ impl<T: Task> Supervisor<T> {
             // The stream has become idle. Wait on this thread until parking is allowed, and then try to park.
             let parks_at = self.earliest_park_time(parking, &policy).max(keeps_thread_until);
             self.wait_on_thread(wait, parks_at);
-            // `try_park` returns false if the wait has ended meanwhile, or if the stream is in use again.
             if self.try_park(wait, parking, &policy, waker) {
                 return Poll::Pending;
             }
@@ -156,12 +152,11 @@ impl<T: Task> Supervisor<T> {
         let alarm = wait.deadline.map(|deadline| policy.wake_at(deadline, waker.clone()));
         // Dropping `listener` or `alarm` cancels its wake-up, so keep both until the supervisor runs again.
         parking.wake_ups = Some((listener, alarm));
-        // Close the consumer's files, and free the events that it has finished reading.
         self.consumer.release();
         true
     }
 
-    /// Returns the earliest time at which the supervisor may park, which means to give up its thread.
+    /// Returns the earliest time at which the supervisor may park.
     ///
     /// If the supervisor has handled all committed events, it may park now. Otherwise it is waiting for an
     /// upstream consumer or a retry, and may soon have work again. So it parks only after its position has

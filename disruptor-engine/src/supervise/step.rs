@@ -1,10 +1,4 @@
 //! The loop of a supervisor, one step at a time, and its recovery from failures.
-//!
-//! A task takes events either in batches or in a *window*. The window holds the events that the task works on
-//! at the same time, and the task sends a *report* when it has finished one. To *store* means to write the
-//! position to disk. A *checkpoint* stores the position, and saves a snapshot if the task has state. A
-//! *halted* task needs an operator, but is still retried. `consumer.next` is the next event to read, and
-//! `handled.position` is the first event that isn't handled yet.
 
 use std::time::Instant;
 
@@ -72,7 +66,6 @@ impl<T: Task> Supervisor<T> {
 
     /// Whether the wait after a [`Step::Idle`] is over.
     pub(super) fn has_work(&self) -> bool {
-        // `window` has the events that the task is working on. The task reports each one that it finishes.
         let has_reports_to_apply = !self.window.is_empty() && self.task.has_reports();
         if has_reports_to_apply {
             return true;
@@ -231,13 +224,11 @@ impl<T: Task> Supervisor<T> {
         self.has_state.is_some()
     }
 
-    /// Whether the task is started, and has state.
     #[inline]
     pub(super) fn is_stateful(&self) -> bool {
         self.has_state == Some(true)
     }
 
-    /// Marks the task as not started, so that the next step starts it again.
     fn schedule_restart(&mut self) {
         self.has_state = None;
     }
@@ -348,7 +339,6 @@ impl<T: Task> Supervisor<T> {
         Reaction { backs_off: false, ..retry }
     }
 
-    /// Resets the backoff for the next event, and calls the task's hook `gave_up`.
     fn note_dead_letter(&mut self, reason: &str) {
         self.retry.reset();
         // A panic in the hook must not block the next events.

@@ -1,9 +1,7 @@
 //! Runs a task that works on several events at a time and finishes them in any order.
 //!
-//! The *window* is the events between the position and the consumer's next sequence. It has one *slot* for
-//! each of them, which says what has happened to the event, and is unrelated to a ring's slots. The task
-//! sends a *report* when it has finished an event, or when an attempt has failed. The position moves only
-//! past the finished events at the front, so it never passes an unfinished event.
+//! The window has the events between the position and the consumer's next sequence. The position moves only
+//! past the finished events at its front, so it never passes an unfinished event.
 //!
 //! Events aren't handled in batches here. `self.batch` is still set, because a failure rewinds the consumer
 //! to that batch's first event.
@@ -29,7 +27,6 @@ impl<T: Task> Supervisor<T> {
         self.progress.begin_batch(now);
         // Let earlier events finish first, because `fill_window` may fail to read an event.
         let mut has_reports = self.poll_task()?;
-        // `is_deferred` means that the task has declined to take the next event for now.
         let is_deferred = self.fill_window(max_events)?;
         // Poll again, so that the task starts its work on the new events.
         has_reports |= self.poll_task()?;
@@ -66,10 +63,9 @@ impl<T: Task> Supervisor<T> {
     }
 
     /// Passes new events to the task, until the window has `max_events`. Returns true if the task has
-    /// deferred an event, which means that it can't take that event yet.
+    /// deferred one.
     fn fill_window(&mut self, max_events: usize) -> Result<bool, Failure> {
         let window_end = self.handled.position + max_events as Sequence;
-        // One step reads at most `MAX_READ_EVENTS`, however large the window is.
         let read_end = window_end.min(self.consumer.next + MAX_READ_EVENTS);
         let is_deferred = self.add_slots_below(read_end)?;
         // A failure rewinds the consumer to the retry point. Move that point past the window, so that no
@@ -84,8 +80,8 @@ impl<T: Task> Supervisor<T> {
         self.batch = Batch::at(sequence);
     }
 
-    /// Reads the available events below `end`. For each event, adds a `Slot` to the window, which tracks what
-    /// has happened to that event. Stops and returns true if the task can't take an event yet.
+    /// Adds a `Slot` for each available event below `end`. Stops and returns true if the task defers an
+    /// event.
     fn add_slots_below(&mut self, end: Sequence) -> Result<bool, Failure> {
         while self.consumer.next < end {
             let sequence = self.consumer.next;
@@ -175,7 +171,6 @@ impl<T: Task> Supervisor<T> {
     /// Moves the position past the finished events at the front of the window, and counts their outcomes.
     fn advance_past_finished(&mut self) {
         let Mark { mut position, mut counts } = self.handled;
-        // `withheld` counts the events that were filtered out or rejected, for the task's status.
         let mut withheld = 0;
         while let Some(slot) = self.window.slots.front() {
             match slot {

@@ -1,6 +1,6 @@
 //! Keeps a local copy of each other node's list of pipelines.
 //!
-//! Each node numbers the changes to its list, and gossips the latest *change number*. A node whose copy is
+//! Each node numbers the changes to its list, and gossips the latest change number. A node whose copy is
 //! behind requests the missing changes, and gets them one packet at a time.
 
 use std::collections::{BTreeMap, HashMap, HashSet};

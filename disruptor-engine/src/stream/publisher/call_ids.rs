@@ -1,6 +1,5 @@
-//! The ids of one call: which of them are duplicates, and how the new ones are added to the stream's ids.
-//!
-//! A *call* is one call of a publisher's method, with one or more messages, and not a call to a service.
+//! The ids of one call of a publishing method: which of them are duplicates, and how the new ones are added
+//! to the stream's ids.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -71,8 +70,6 @@ impl<'a> CallIds<'a> {
             self.last_duplicate = Some(highest_so_far.max(sequence));
             return Ok(false);
         }
-        // The id may also repeat within this call. The first few ids are searched one by one, so that a
-        // small call allocates no set.
         let repeats_early_id = self.new_ids.iter().take(MAX_SEARCHED_IDS).any(|new| new.id == id);
         if repeats_early_id {
             return Ok(false);

@@ -1,8 +1,5 @@
 //! Publishers, which encode messages and deduplicate them by id.
 //!
-//! Here, a *call* is one call of a publishing method, and not a service's call. A publisher's `inlet` is its
-//! handle to the stream's current queue.
-//!
 //! | module | purpose |
 //! |---|---|
 //! | `send` | takes a call's messages to the queue |
@@ -369,8 +366,6 @@ impl Publisher {
         if messages.len() > max_events {
             return Err(PublishError::TooManyEvents { events: messages.len(), most: max_events });
         }
-        // The check has two parts. `begin` looks up the last committed event that the condition is about.
-        // `send_once` or `send_all` then checks the uncommitted events.
         let check = Check::begin(&core, &mut self.inlet, condition)?;
         // `condition.key` is the default for `message.key`. Neither is related to the idempotency key.
         let messages =

@@ -1,9 +1,5 @@
-//! Takes the messages of one call to the queue: leaves out the duplicates, and sends the others, in parts if
-//! necessary.
-//!
-//! A *call* here is one call of a `Publisher`'s method. Its events are encoded into the buffer `stored`, and
-//! `ends` gets the end offset of each. A `check` is the condition of a conditional append. `previous` is the
-//! receipt of an earlier event that these events must follow, and which a journal failure may have lost.
+//! Takes the messages of one publishing call to the queue: leaves out the duplicates, and sends the others,
+//! in parts if necessary.
 
 use std::sync::Arc;
 
@@ -35,10 +31,8 @@ impl Publisher {
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, inlet, stored, ends, digests, .. } = self;
-        // A digest is a hash of a message. The digests show whether a retry has the same events as before.
         digests.clear();
         digests.extend(messages.clone().map(|message| message.digest()));
-        // The encoder writes the new events into `stored`, and the end offset of each into `ends`.
         let encoder = Encoder::begin(core, stored, ends)?;
         // Held until the events are in the queue, so that only one of two racing requests gets the key.
         let mut ids = lock(&core.ids);
@@ -50,7 +44,6 @@ impl Publisher {
         let new_key = key_after(key, duplicates);
         let new_digests = &digests[duplicates..];
         if !new_digests.is_empty() {
-            // Reserve memory for the new events' ids.
             ids.make_room(|| core.evictable_ids_end())?;
         }
         encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
@@ -68,7 +61,6 @@ impl Publisher {
             None => inlet.send(core, stored, ends, waits, previous)?,
         };
         if let Some(first) = first {
-            // Remember the new events under the key, so that a retry finds them.
             ids.add_to_key(new_key, first, new_digests);
         }
         Ok(Receipt::of_call(core, epoch, first, ends.len(), last_duplicate))
@@ -86,7 +78,6 @@ impl Publisher {
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
         let Self { core, inlet, stored, ends, fires_timers, .. } = self;
-        // The encoder writes the new events into `stored`, and the end offset of each into `ends`.
         let mut encoder = Encoder::begin(core, stored, ends)?;
         if *fires_timers {
             // A timer's event was accepted earlier, so only the size of a segment limits it.

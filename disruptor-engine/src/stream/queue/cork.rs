@@ -1,9 +1,8 @@
 //! Lets a thread that serves many publishers put all their events into one sync, as `TCP_CORK` does for
 //! packets.
 //!
-//! Normally, appending events to a stream's queue wakes the journal's thread, which syncs them. Inside
-//! `corked`, the append skips that wake-up. It leaves a `Cork` in the thread-local `CORK` instead, which
-//! `corked` returns to its caller. Dropping the cork wakes the journal's thread.
+//! Inside `corked`, an append doesn't wake the journal's thread. It leaves a `Cork` in the thread-local
+//! `CORK` instead, and dropping that wakes the thread.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -52,7 +51,6 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
     let _scope = Scope;
     IS_CORKED.set(true);
     let result = publish();
-    // If `publish` has delayed a sync, it has left the cork in this thread-local.
     let cork = CORK.take();
     (result, cork)
 }

@@ -1,18 +1,15 @@
 //! The batches in which events wait for the journal. The option `ring` limits how many do.
 //!
-//! Publishers append to the open batch under one short lock. The journal's thread takes everything as soon as
-//! the disk is free, and the same batches then go to the readers. No thread waits or calls the user's code
-//! while it holds the lock.
+//! Publishers append to the last batch, which is open, under one short lock. The journal's thread takes
+//! everything as soon as the disk is free, and the same batches then go to the readers. No thread waits or
+//! calls the user's code while it holds the lock.
 //!
 //! The lock decides the order of the events: each gets its sequence there, so the batches have no gaps. An
-//! event counts against the capacity until it is *released*, which is after its sync. A slow disk therefore
-//! slows the publishers down, instead of filling the memory.
+//! event counts against the capacity until its sync. A slow disk therefore slows the publishers down, instead
+//! of filling the memory.
 //!
-//! Waiting events are taken once they are *urgent*, which they usually are at once. Two things can delay
-//! that, so that more events share a sync. A publisher can let its events *linger* until a deadline, and a
-//! [cork](Cork) is a guard that holds events back until it is dropped.
-//!
-//! A *slot* is the room for one event. A queue has `ring` slots, and each stands for `SLOT_BYTES` of memory.
+//! Waiting events are usually taken at once. A publisher's linger or a [cork](Cork) can delay that, so that
+//! more events share a sync.
 //!
 //! A queue never opens again once it is closed. A publisher that finds it closed joins the stream's next
 //! queue.
@@ -47,7 +44,7 @@ pub(super) const SMALL_EVENT_BYTES: usize = 160;
 /// What each event needs besides its bytes: its offset, and unused capacity.
 const EVENT_OVERHEAD_BYTES: usize = 40;
 
-/// The memory that one slot of the option `ring` stands for.
+/// The memory that one slot of the option `ring`, which is the room for one event, stands for.
 const SLOT_BYTES: usize = SMALL_EVENT_BYTES + EVENT_OVERHEAD_BYTES;
 
 /// The size of a busy journal's buffers.
@@ -69,7 +66,8 @@ impl Options {
 
 /// A new queue is created each time the journal is opened.
 pub(crate) struct Queue {
-    /// The number of times that the journal has been reopened after a failure.
+    /// The number of times that the journal has been reopened after a failure. The sequences of lost events
+    /// are used again, so it takes both an epoch and a sequence to identify a published event.
     pub(crate) epoch: usize,
     /// The sequence of the queue's first event.
     pub(super) base: Sequence,
@@ -135,7 +133,6 @@ impl Waiting {
         self.since.is_some()
     }
 
-    /// Returns the memory of the events and their offsets.
     fn bytes(&self) -> usize {
         self.batches.iter().map(|batch| batch.size() + size_of_val(batch.ends())).sum()
     }
@@ -246,8 +243,8 @@ impl Queue {
 
     /// Whether the queue may take `events` more events beyond its `capacity`.
     ///
-    /// It may only while publishers let their events *linger*, that is, delay the sync. The limit is then the
-    /// queue's memory, and each new event counts as `SLOT_BYTES`.
+    /// It may only while publishers let their events linger. The limit is then the queue's memory, and each
+    /// new event counts as `SLOT_BYTES`.
     fn fits_while_lingering(&self, inner: &Inner, events: usize) -> bool {
         let used_bytes = inner.taken_bytes + inner.waiting.bytes();
         let free_bytes = self.capacity_bytes().saturating_sub(used_bytes);
@@ -362,7 +359,6 @@ impl Queue {
         loop {
             let mut should_park = false;
             if !self.is_urgent() {
-                // `idle` either waits briefly, such as by spinning or yielding, or returns `Park`.
                 let idle = wait.idle(*polls);
                 should_park = matches!(idle, Idle::Park(_));
             }
@@ -388,8 +384,7 @@ impl Queue {
         inner.waiting.has_events() && (self.is_urgent() || has_passed(inner.lingers_until))
     }
 
-    /// Takes the waiting events out of the queue, by swapping them with `empty`. Also resets `is_urgent` and
-    /// `lingers_until`, which said when these events were due for their sync.
+    /// Swaps the waiting events with `empty`.
     #[inline]
     fn swap_waiting(&self, inner: &mut Inner, empty: &mut Waiting) {
         // A closed queue stays urgent, so that the next `take` notices at once that it is closed.
@@ -424,7 +419,6 @@ impl Queue {
         if !inner.waiting.has_events() {
             return inner.register_taker(taker);
         }
-        // Read `is_urgent`, and clear it unless the queue is closed.
         let stays_urgent = !inner.is_open;
         // Relaxed: the flag changes only under the lock.
         let was_urgent = self.is_urgent.swap(stays_urgent, Ordering::Relaxed);
@@ -435,7 +429,6 @@ impl Queue {
         // `lingers_until` and `taken_bytes` serve only `Publisher::linger`, which has no effect with a
         // write-ahead log. So they need no update here.
         std::mem::swap(&mut inner.waiting, empty);
-        // After the swap, `empty` has the taken events.
         let taken = empty;
         inner.waiting.preallocate_like(taken);
         Taken::Events

@@ -1,6 +1,4 @@
 //! The pending timers of a stream, ordered by sequence and by due time.
-//!
-//! A timer is a stored event that is published again at its due time. That event's sequence identifies it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
