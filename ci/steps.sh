@@ -146,6 +146,7 @@ step_cluster_tests() {
 }
 
 step_reopen() { build_programs && python3 ci/reopen "$PROGRAMS"; }
+step_references() { build_programs && python3 ci/reference.py --check "$DISRUPTOR"; }
 step_scenarios() { build_programs && ci/explore kept; }
 
 step_order() { cargo test --locked -p order; }

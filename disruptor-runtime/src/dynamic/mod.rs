@@ -72,8 +72,7 @@
 //! upstream stages. There is no extra cost per event, unless the handler is [boxed](Stage::boxed). A producer
 //! takes a lock when it has filled all the slots that it knows to be free. A single producer also takes the
 //! lock once per lap of the ring. If any stage has a blocking wait strategy, all stages send wake-ups. Events
-//! must be `Sync`, and stages are never fused. See `docs/library/builder.md` in the repository for
-//! measurements.
+//! must be `Sync`, and stages are never fused.
 //!
 //! Stage names, and every topology that you query, stay allocated for the life of the process. A pipeline
 //! that keeps adding stages under new names therefore keeps using more memory.

@@ -16,7 +16,7 @@
 //! parks. A single producer then has to wake it, but pays nothing at other times. With several producers,
 //! each producer also loads one word per publication, to check for parked stages.
 //!
-//! `docs/library/waits.md` has the measurements and the program that produces them.
+//! `docs/reference/performance.md` has the measurements and the program that produces them.
 
 mod adaptive_yield;
 mod blocking;
