@@ -56,7 +56,7 @@ impl Client {
             let text = self.http.text(&mut response)?;
             serde_json::from_str(&text).map_err(|_| self.http.refusal(&response, &text))
         };
-        self.http.repeat(attempt, true)
+        self.http.repeat_if(attempt, |_| true)
     }
 }
 

@@ -102,8 +102,7 @@ impl Pipeline {
             is_retry = true;
             http.text(&mut http.attempt(&self.change_call(Some(revision.clone()), &body))?)
         };
-        let is_idempotent = true;
-        http.parse(http.repeat(attempt, is_idempotent)?.as_bytes())
+        http.parse(http.repeat_if(attempt, |_| true)?.as_bytes())
     }
 
     /// Reads the definition and its revision.

@@ -17,14 +17,16 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 
 impl Http {
-    /// Retries for as long as the settings allow, unless the request could take effect twice.
-    pub(crate) fn repeat<T>(&self, mut attempt: impl FnMut() -> Result<T>, is_idempotent: bool) -> Result<T> {
+    /// Retries for as long as the settings allow. `is_safe` says that no effect can happen twice.
+    pub(crate) fn repeat_if<T>(
+        &self,
+        mut attempt: impl FnMut() -> Result<T>,
+        is_safe: impl Fn(&Error) -> bool,
+    ) -> Result<T> {
         let mut retries = Retries::default();
         loop {
             match attempt() {
-                Err(error) if is_idempotent || error.is_without_effect() => {
-                    retries.wait(&self.settings, error)?;
-                }
+                Err(error) if is_safe(&error) => retries.wait(&self.settings, error)?,
                 result => return result,
             }
         }
@@ -43,7 +45,7 @@ impl Http {
             })
         };
         // A later attempt that has no effect says nothing about an earlier one.
-        self.repeat(attempt, call.is_idempotent)
+        self.repeat_if(attempt, |error| call.is_idempotent || error.is_without_effect())
             .map_err(|last| in_doubt.filter(|_| last.is_temporary()).unwrap_or(last))
     }
 
@@ -57,7 +59,7 @@ impl Http {
                 result.map(drop)
             }
         };
-        self.repeat(delete, true)
+        self.repeat_if(delete, |_| true)
     }
 
     pub(crate) fn json<T: DeserializeOwned>(&self, call: &Call<'_>) -> Result<T> {

@@ -59,15 +59,19 @@ impl LastTime {
 }
 
 impl Writer {
-    pub(crate) fn new(frame: Frame, is_bare: bool) -> Self {
+    pub(crate) fn new(frame: Frame) -> Self {
         Self {
             frame,
-            is_bare,
+            is_bare: false,
             last_time: LastTime::new(SystemTime::UNIX_EPOCH),
             first: None,
             convert: None,
             converted: Vec::new(),
         }
+    }
+
+    pub(crate) fn bare(self, is_bare: bool) -> Self {
+        Self { is_bare, ..self }
     }
 
     /// Sets the function that converts the data of a service's outputs to JSON.
@@ -251,7 +255,9 @@ mod tests {
         // An envelope that marks its payload as JSON, and has no other field.
         let stored = [&[1, 128][..], &[0; 8], b"[1,\r2]"].concat();
         let mut written = BytesMut::new();
-        Writer::new(Frame::ServerSent, true).write(&Event::decode(5, &stored).expect("whole"), &mut written);
+        Writer::new(Frame::ServerSent)
+            .bare(true)
+            .write(&Event::decode(5, &stored).expect("whole"), &mut written);
         assert_eq!(written, "id: 5\ndata: [1, 2]\n\n");
     }
 }

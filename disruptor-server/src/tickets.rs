@@ -119,6 +119,13 @@ pub(crate) fn names_user(ticket: &str) -> bool {
     expiry.parse::<u64>().is_ok() && id.len() == TOKEN_ID_BYTES && has_signature_and_user
 }
 
+/// What to do if a single server has no secret yet.
+#[derive(PartialEq)]
+enum IfMissing {
+    Create,
+    Leave,
+}
+
 impl TicketKeys {
     /// Derives the keys for tickets from the `configured` secret, or else from the cluster's gossip secrets.
     /// `cluster` is `None` on a single server.
@@ -135,14 +142,13 @@ impl TicketKeys {
         Self { keys: Mutex::new(keys), file: data.join(SECRET_FILE) }
     }
 
-    /// Returns the keys for signing and checking tickets. The list is empty if the server has no secret yet,
-    /// unless `may_create` allows generating and storing one.
-    fn keys(&self, may_create: bool) -> io::Result<Vec<hmac::Key>> {
+    /// Returns the keys for signing and checking tickets. The list is empty if the server has no secret.
+    fn keys(&self, if_missing: IfMissing) -> io::Result<Vec<hmac::Key>> {
         let mut keys = lock(&self.keys);
         if keys.is_empty() {
             let secret = match self.stored_secret()? {
                 Some(secret) => secret,
-                None if may_create => {
+                None if if_missing == IfMissing::Create => {
                     let secret = random_secret()?;
                     files::replace_with_mode(&self.file, secret.as_bytes(), 0o600)?;
                     secret
@@ -157,8 +163,10 @@ impl TicketKeys {
     /// Signs a definition. Returns `None` if the server's secret can't be read or stored.
     pub(crate) fn sign_revision(&self, definition: &str) -> Option<String> {
         // No ticket's text begins with this word.
-        let signature =
-            hmac::sign(self.keys(true).ok()?.first()?, format!("revision.{definition}").as_bytes());
+        let signature = hmac::sign(
+            self.keys(IfMissing::Create).ok()?.first()?,
+            format!("revision.{definition}").as_bytes(),
+        );
         Some(URL_SAFE_NO_PAD.encode(signature))
     }
 
@@ -184,8 +192,7 @@ impl TicketKeys {
     ) -> io::Result<String> {
         let user = user.map(|user| URL_SAFE_NO_PAD.encode(user));
         let text = signed_text(expiry_seconds, token, pipeline, user.as_deref());
-        let may_create = true;
-        let keys = self.keys(may_create)?;
+        let keys = self.keys(IfMissing::Create)?;
         let signing_key = &keys[0];
         let signature = URL_SAFE_NO_PAD.encode(hmac::sign(signing_key, text.as_bytes()));
         let id = token_id(token);
@@ -212,8 +219,7 @@ impl TicketKeys {
     fn authenticate(&self, ticket: &str, tokens: &[Arc<Token>], pipeline: &str) -> Option<Token> {
         let ticket = Ticket::parse(ticket)?;
         // A server that has no secret has issued no ticket, so checking one never creates a secret.
-        let may_create = false;
-        let keys = self.keys(may_create).ok()?;
+        let keys = self.keys(IfMissing::Leave).ok()?;
         let token = tokens.iter().find(|token| ticket.is_signed_for(token, pipeline, &keys))?;
         let expiry = UNIX_EPOCH.checked_add(Duration::from_secs(ticket.expiry_seconds))?;
         let grant = match ticket.user {

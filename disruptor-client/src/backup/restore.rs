@@ -106,7 +106,7 @@ impl RestoreRequest<'_> {
         let (http, mut call) = (&self.client.http, self.call(pipeline, false, b""));
         call.extra_time = OPEN_TIMEOUT;
         let upload = || http.text(&mut http.upload(&call, &mut self.backup.records(pipeline))?);
-        http.parse(http.repeat(upload, false)?.as_bytes())
+        http.parse(http.repeat_if(upload, Error::is_without_effect)?.as_bytes())
     }
 }
 

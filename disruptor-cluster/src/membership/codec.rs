@@ -73,7 +73,7 @@ mod tests {
     use crate::membership::packet::OVERHEAD_BYTES;
 
     fn node(name: &str) -> Identity {
-        Identity::new(name, "127.0.0.1:1".parse().unwrap(), 7, 8, false)
+        Identity::new(name, "127.0.0.1:1".parse().unwrap(), 7, 8)
     }
 
     /// The bytes of `node(name)`, for a name of one letter.
@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn the_longest_header_fits_into_the_smallest_packet() {
-        let node = Identity::new(&"n".repeat(100), "[::1]:65535".parse().unwrap(), u64::MAX, u64::MAX, true);
+        let node = Identity::new(&"n".repeat(100), "[::1]:65535".parse().unwrap(), u64::MAX, u64::MAX);
+        let node = Identity { left: true, ..node };
         let message = Message::PingReq { target: node.clone(), probe_number: u8::MAX };
         let header = Header { src: node.clone(), src_incarnation: u16::MAX, dst: node, message };
         assert!(OVERHEAD_BYTES + encode(&header).len() <= 548);

@@ -22,10 +22,10 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    pub(super) fn new(name: &str, address: SocketAddr, session: u64, generation: u64, left: bool) -> Self {
+    pub(super) fn new(name: &str, address: SocketAddr, session: u64, generation: u64) -> Self {
         let mut hasher = DefaultHasher::new();
         name.hash(&mut hasher);
-        Self { session, generation, left, name_hash: hasher.finish(), address, name: name.into() }
+        Self { session, generation, left: false, name_hash: hasher.finish(), address, name: name.into() }
     }
 
     /// Returns the next identity of the same process. Its generation is higher, so all nodes prefer it.

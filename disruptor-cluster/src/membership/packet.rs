@@ -155,8 +155,7 @@ pub(super) fn take_identity(packet: &mut &[u8]) -> Result<Identity, Refused> {
     };
     let address = SocketAddr::new(ip, record.try_get_u16()?);
     let name = str::from_utf8(take_record(&mut record)?).map_err(|_| Refused::Malformed)?;
-    let has_left = flags & LEFT != 0;
-    Ok(Identity::new(name, address, session, generation, has_left))
+    Ok(Identity { left: flags & LEFT != 0, ..Identity::new(name, address, session, generation) })
 }
 
 /// The values of the byte that precedes a greeting's namesake.
@@ -222,7 +221,7 @@ mod tests {
     use super::*;
 
     fn node(name: &str, address: &str) -> Identity {
-        Identity::new(name, address.parse().unwrap(), 7, 8, true)
+        Identity { left: true, ..Identity::new(name, address.parse().unwrap(), 7, 8) }
     }
 
     #[test]

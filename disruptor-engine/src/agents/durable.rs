@@ -149,8 +149,7 @@ impl<M: MessageType> Durable<M> {
             let sampled_messages = 1;
             progress.measure(latency, sampled_messages);
         }
-        let is_replay = false;
-        self.call_handler(event, is_replay).map_err(|reason| self.fail_message(reason))?;
+        self.call_handler(event).map_err(|reason| self.fail_message(reason))?;
         Ok(Taken::Passed)
     }
 
@@ -158,8 +157,7 @@ impl<M: MessageType> Durable<M> {
     #[inline]
     fn handle_replayed(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
         let sequence = event.sequence;
-        let is_replay = true;
-        if let Err(reason) = self.call_handler(event, is_replay) {
+        if let Err(reason) = self.call_handler(event) {
             let hint = format!(" (to skip this message, use `AgentOptions::give_up_on({sequence})`)");
             return Err(self.fail_message(reason + &hint));
         }
@@ -171,11 +169,9 @@ impl<M: MessageType> Durable<M> {
 
     /// Calls the agent's handler with the decoded message. Returns the text of its error or panic.
     #[inline]
-    fn call_handler(&mut self, event: Event<'_>, is_replay: bool) -> Result<(), String> {
+    fn call_handler(&mut self, event: Event<'_>) -> Result<(), String> {
         let Setup { output, shared, .. } = &mut self.setup;
         let agent = self.agent.as_mut().expect("it was started");
-        // In a replay, `output` drops what the handler publishes, because the stream already has it.
-        output.begin_message(is_replay);
         let mut context = Context::durable(event, output);
         catch(|| context.trace(&shared.name, |context| agent.handle(&self.message, context)))
     }
@@ -207,8 +203,9 @@ impl<M: MessageType> Task for Durable<M> {
         let has_state = new_agent.save().is_some();
         // If workers share messages by load, a replay could give a message to a different worker, and so
         // rebuild the wrong state. So such workers must be stateless.
-        let route = &self.setup.route;
-        route.refuse_state_if_by_load(has_state).map_err(|error| Failure::Wait(error.to_string()))?;
+        if has_state {
+            self.setup.route.refuse_state_if_by_load().map_err(|error| Failure::Wait(error.to_string()))?;
+        }
         Ok(has_state)
     }
 
@@ -228,8 +225,7 @@ impl<M: MessageType> Task for Durable<M> {
         }
         // Workers that share messages by load must be stateless. The check in `start` can miss a state,
         // because `save` may return `None` while the state is empty. A snapshot proves that there is one.
-        let has_state = true;
-        self.setup.route.refuse_state_if_by_load(has_state)
+        self.setup.route.refuse_state_if_by_load()
     }
 
     #[inline]
@@ -268,6 +264,8 @@ impl<M: MessageType> Task for Durable<M> {
         if !self.setup.route.takes(sequence, &self.message) {
             return Ok(Taken::Skipped);
         }
+        // In a replay, `output` drops what the handler publishes, because the stream already has it.
+        self.setup.output.begin_message(is_replay);
         if is_replay { self.handle_replayed(event) } else { self.handle_new(event) }
     }
 

@@ -57,8 +57,8 @@ impl<M: MessageType> Route<M> {
 
     /// Rejects stateful agents that share messages by load, because a replay could send a message to a
     /// different worker.
-    pub(super) fn refuse_state_if_by_load(&self, has_state: bool) -> Result<(), BoxError> {
-        if has_state && self.settings.share.is_by_load() {
+    pub(super) fn refuse_state_if_by_load(&self) -> Result<(), BoxError> {
+        if self.settings.share.is_by_load() {
             return Err("an agent with state needs `workers_by_key` instead of `workers_by_load`".into());
         }
         Ok(())

@@ -222,8 +222,7 @@ fn add_new(
     // An earlier group with this name may have left dead letters. If the new group fails on the same event,
     // its equal letter would be dropped as a duplicate. With `is_rerun`, each letter's reason gets a prefix
     // that makes the letter differ.
-    let is_rerun = has_dead_letters(core, name)?;
-    let run = Run::new(is_rerun);
+    let run = Run { id: 0, is_rerun: has_dead_letters(core, name)? }.with_new_id();
     let head = Head { options: options.clone(), frontier, run, ..Head::default() };
     let consumer = format!("{GROUP_PREFIX}{name}");
     let mut state = GroupState::new(core, name, head, Vec::new());

@@ -40,9 +40,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// `is_rerun` is true if the group may already have dead letters from an earlier run.
-    pub(super) fn new(is_rerun: bool) -> Self {
-        Self { id: fastrand::u64(1..1 << lease::RUN_BITS), is_rerun }
+    pub(super) fn with_new_id(self) -> Self {
+        Self { id: fastrand::u64(1..1 << lease::RUN_BITS), ..self }
     }
 }
 
@@ -467,7 +466,7 @@ pub(crate) fn with_leases_ended(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> 
         };
     }
     // A lease counts only if the id in it belongs to `run` or to one of `sealed_runs`. So forget those ids.
-    let head = Head { run: Run::new(head.run.is_rerun), sealed_runs: Vec::new(), ..head };
+    let head = Head { run: head.run.with_new_id(), sealed_runs: Vec::new(), ..head };
     Some(reencode(&head, open.into_iter(), time))
 }
 

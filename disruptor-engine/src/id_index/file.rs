@@ -59,6 +59,12 @@ fn offset_after(records: usize) -> u64 {
     (HEAD_BYTES + records * RECORD_BYTES + records.div_ceil(PAGE_RECORDS) * CHECKSUM_BYTES) as u64
 }
 
+#[derive(PartialEq)]
+pub(super) enum Durability {
+    Synced,
+    Unsynced,
+}
+
 impl IdFile {
     /// Describes a file that isn't written yet.
     pub(super) fn new(directory: &Path, events: Range<Sequence>, record_count: usize, time: u64) -> Self {
@@ -88,7 +94,7 @@ impl IdFile {
     pub(super) fn write(
         &mut self,
         filter: &mut Filter,
-        syncs: bool,
+        durability: Durability,
         mut next_record: impl FnMut() -> io::Result<Record>,
     ) -> io::Result<()> {
         let (path, unfinished) = (self.path.clone(), self.path.with_extension("unfinished"));
@@ -96,7 +102,7 @@ impl IdFile {
         let mut file = BufWriter::with_capacity(64 << 10, file);
         let finish_step = |file: &mut BufWriter<File>| {
             file.flush()?;
-            if syncs { file.get_ref().sync_data() } else { Ok(()) }
+            if durability == Durability::Synced { file.get_ref().sync_data() } else { Ok(()) }
         };
         let mut write_and_rename = || {
             file.write_all(&[&MAGIC[..], &(self.record_count as u32).to_le_bytes()].concat())?;

@@ -38,7 +38,7 @@ use crate::index::{hash, paths_in};
 use crate::lock::lock;
 use crate::memory::{Reservation, Use};
 use crate::{Error, Options, files};
-use file::{IdFile, Record};
+use file::{Durability, IdFile, Record};
 use filter::Filter;
 use unsaved::Unsaved;
 
@@ -289,22 +289,27 @@ impl IdIndex {
         &self,
         mut file: IdFile,
         expires_at: Instant,
-        syncs: bool,
+        durability: Durability,
         next_record: impl FnMut() -> io::Result<Record>,
     ) -> Result<Run, Error> {
         self.create_directory()?;
         let mut filter = Filter::new(file.record_count, self.max_filter_bytes);
-        file.write(&mut filter, syncs, next_record).map_err(Error::io("write", &file.path))?;
+        file.write(&mut filter, durability, next_record).map_err(Error::io("write", &file.path))?;
         Ok(Run { file: Arc::new(file), filter, expires_at })
     }
 
     /// Writes a file for these events, whose ids are then remembered for the full time.
-    fn save(&self, events: Range<Sequence>, mut records: Vec<Record>, syncs: bool) -> Result<(), Error> {
+    fn save(
+        &self,
+        events: Range<Sequence>,
+        mut records: Vec<Record>,
+        durability: Durability,
+    ) -> Result<(), Error> {
         records.sort_unstable();
         let file = IdFile::new(&self.directory, events, records.len(), nanos(SystemTime::now()));
         let mut records = records.into_iter();
         let next_record = || Ok(records.next().expect("they are counted"));
-        let run = self.write(file, Instant::now() + self.id_time, syncs, next_record)?;
+        let run = self.write(file, Instant::now() + self.id_time, durability, next_record)?;
         lock(&self.runs).insert(run);
         Ok(())
     }
@@ -343,8 +348,7 @@ impl Appender<'_> {
             !unsaved.records.is_empty() || *lock(&index.has_first_file) || !lock(&index.runs).list.is_empty();
         if has_had_ids {
             // If a power failure damages this small file, the next opening reads its events again.
-            let syncs = false;
-            let save = |()| index.save(index.end()..next, unsaved.records.clone(), syncs);
+            let save = |()| index.save(index.end()..next, unsaved.records.clone(), Durability::Unsynced);
             if let Err(error) = index.store_first_if_missing().and_then(save) {
                 unsaved.failures = unsaved.failures.saturating_add(1);
                 return if unsaved.failures >= MAX_FAILURES { Err(error) } else { Ok(false) };

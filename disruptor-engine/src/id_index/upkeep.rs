@@ -7,7 +7,7 @@ use std::time::Instant;
 use disruptor_journal::Tail;
 use disruptor_runtime::Sequence;
 
-use super::file::IdFile;
+use super::file::{Durability, IdFile};
 use super::unsaved::Unsaved;
 use super::{IdIndex, Run};
 use crate::Error;
@@ -79,10 +79,9 @@ impl IdIndex {
             readers[index].advance();
             Ok(record)
         };
-        // If a power failure damaged this file, the next opening would have to read all its events.
-        let syncs = true;
         let file = IdFile::new(&self.directory, events, record_count, time);
-        let run = self.write(file, expires_at, syncs, next_record)?;
+        // If a power failure damaged this file, the next opening would have to read all its events.
+        let run = self.write(file, expires_at, Durability::Synced, next_record)?;
         let replaced = lock(&self.runs).insert(run);
         remove_files(replaced);
         Ok(())
@@ -95,8 +94,7 @@ impl IdIndex {
         while let Some(event) = events.next_event()?.filter(|event| event.sequence < damaged.events.end) {
             unsaved.add(event.sequence, event.bytes);
         }
-        let syncs = true;
-        self.save(damaged.events.clone(), unsaved.records, syncs)
+        self.save(damaged.events.clone(), unsaved.records, Durability::Synced)
     }
 
     /// Removes the files whose time is up, unless they have ids that are still in the window.

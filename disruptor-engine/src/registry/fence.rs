@@ -4,7 +4,7 @@
 //! consumers may still store their progress. They may do so only until another owner opens the stream, which
 //! replaces the token in the file `owner`.
 
-use std::fs::{File, TryLockError};
+use std::fs::{File, OpenOptions, TryLockError};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
@@ -39,8 +39,8 @@ struct Access {
 struct Locked(File);
 
 impl Locked {
-    fn open(path: &Path, create: bool) -> io::Result<Self> {
-        let file = File::options().read(true).write(true).create(create).truncate(false).open(path)?;
+    fn open(path: &Path, options: &mut OpenOptions) -> io::Result<Self> {
+        let file = options.read(true).write(true).open(path)?;
         file.lock().map(|()| Self(file))
     }
 
@@ -84,9 +84,9 @@ impl Fence {
     pub(super) fn take_over(stream: &Path) -> Self {
         let path = stream.join(OWNER_FILE);
         let token = fastrand::u64(..).to_le_bytes();
-        let create = true;
         // Locking the file waits for any write that the previous owner's consumers have in progress.
-        let written = Locked::open(&path, create).and_then(|file| file.0.write_all_at(&token, 0));
+        let written =
+            Locked::open(&path, File::options().create(true)).and_then(|file| file.0.write_all_at(&token, 0));
         // Go on even if the token wasn't written, because a full disk must not prevent the stream from
         // opening. Without a token, the consumers can write only while the stream is open.
         let token = if written.is_ok() { Some(token) } else { None };
@@ -119,8 +119,7 @@ impl Fence {
             return write();
         }
         // The stream is closed, so another owner may have opened it, and replaced the token in the file.
-        let create = false;
-        let Ok(locked) = Locked::open(&self.path, create) else { return Err(Error::Fenced) };
+        let Ok(locked) = Locked::open(&self.path, &mut File::options()) else { return Err(Error::Fenced) };
         let is_still_owner = locked.token().is_some_and(|stored| access.token == Some(stored));
         if !is_still_owner {
             return Err(Error::Fenced);

@@ -195,8 +195,7 @@ impl Mirror {
         if named.name == RETENTION_NOTE {
             // In this note, the leader proposes which events all machines keep. Retention acts only on a
             // replicated proposal. The note has just come from the leader, so it counts as replicated.
-            let is_replicated = true;
-            self.0.load_retention_proposal(is_replicated);
+            self.0.load_retention_proposal();
         }
         Ok(())
     }

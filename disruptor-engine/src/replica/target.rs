@@ -193,8 +193,7 @@ impl Replica {
             // keep those events, so first store the current positions. If that fails, more events stay until
             // the leader's next proposal.
             let _ = self.core.consumers.store_moved();
-            let is_replicated = true;
-            self.core.load_retention_proposal(is_replicated);
+            self.core.load_retention_proposal();
         }
         Ok(())
     }
@@ -214,8 +213,7 @@ impl Replica {
         if name == RETENTION_NOTE {
             // This name held the leader's proposal of which events to keep. Clear the copy in memory too, by
             // loading the proposal again now that it is gone.
-            let is_replicated = true;
-            self.core.load_retention_proposal(is_replicated);
+            self.core.load_retention_proposal();
         }
         Ok(())
     }

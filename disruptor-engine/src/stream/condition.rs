@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use disruptor_runtime::Sequence;
 
 use super::StreamCore;
-use super::inlet::{Inlet, Prepared, Sent};
+use super::inlet::{Inlet, Prepared, Sent, WhenFull};
 use super::queue::Queue;
 use crate::PublishError;
 
@@ -168,12 +168,11 @@ impl<'a> Check<'a> {
         self.compare_with_committed()?;
         let core = self.core;
         let queue = &*self.queue;
-        let waits = false;
         let events = Prepared::new(stored, ends);
         // A closed queue is reported as `Full` too: the next attempt then uses the new queue, or reports the
         // journal's failure.
         let mut appender =
-            core.reserve_and_lock(queue, events.encoded(), waits).or(Err(PublishError::Full))?;
+            core.reserve_and_lock(queue, events.encoded(), WhenFull::Fail).or(Err(PublishError::Full))?;
         // The appender holds the queue's lock, so no event can get between this check and the append.
         if self.depends_on_uncommitted(appender.next_sequence()) {
             return Err(PublishError::Full);
@@ -182,8 +181,10 @@ impl<'a> Check<'a> {
         if ends.is_empty() {
             return Ok(Sent { epoch: queue.epoch, first: None });
         }
-        let is_atomic = true;
-        core.add_to_queue(&mut appender, queue.epoch, events, is_atomic);
+        let first = appender.next_sequence();
+        let batch = core.add_to_queue(&mut appender, queue.epoch, events);
+        // The journal must store all of the events or none.
+        batch.join(first..batch.end());
         let no_linger = Duration::ZERO;
         let first = appender.finish(ends.len(), no_linger);
         Ok(Sent { epoch: queue.epoch, first: Some(first) })

@@ -66,12 +66,17 @@ impl fmt::Debug for Idleness {
     }
 }
 
+#[derive(PartialEq)]
+pub(super) enum WokenFor {
+    Publisher,
+    Upkeep,
+}
+
 /// Tracks how long an active stream has been without an event.
 pub(super) struct Activity {
     /// Counts the stream as active in the idle policy, and as waking until `waking_ends`.
     permit: Permit,
-    /// Whether a publisher has woken the stream, and not an alarm.
-    is_for_publisher: bool,
+    woken_for: WokenFor,
     /// The stream's next sequence at the time when the stream woke.
     next_at_waking: Sequence,
     next_at_last_check: Sequence,
@@ -83,11 +88,11 @@ pub(super) struct Activity {
 
 impl Activity {
     /// Starts tracking a stream that has just woken, and whose next sequence is `first`.
-    fn after_waking(permit: Permit, is_for_publisher: bool, first: Sequence) -> Self {
+    fn after_waking(permit: Permit, woken_for: WokenFor, first: Sequence) -> Self {
         let now = Instant::now();
         Self {
             permit,
-            is_for_publisher,
+            woken_for,
             next_at_waking: first,
             next_at_last_check: first,
             quiet_since: now,
@@ -107,7 +112,7 @@ impl Activity {
         if has_had_event_since_waking {
             return usual;
         }
-        if self.is_for_publisher {
+        if self.woken_for == WokenFor::Publisher {
             // A publisher has woken the stream, and is about to publish. Wait for that event even if `usual`
             // is short.
             return usual.max(FIRST_EVENT_TIMEOUT);
@@ -168,8 +173,7 @@ impl Wake for WakeWhenDue {
             core.set_alarm(&mut state, min_delay);
             return;
         }
-        let is_for_publisher = false;
-        let woken = core.wake_if_idle(&mut state, is_for_publisher);
+        let woken = core.wake_if_idle(&mut state, WokenFor::Upkeep);
         if woken.is_err() {
             // Too many streams are active or waking, or no thread could be spawned. Try again soon.
             core.set_alarm(&mut state, ALARM_RETRY_DELAY);
@@ -333,9 +337,8 @@ impl StreamCore {
     }
 
     /// Starts the threads of the stream, if it is idle. Fails if the idle policy lets no further stream wake
-    /// now, or if a thread can't be spawned. `is_for_publisher` says that an event is about to be published,
-    /// so the stream waits longer for that event before it goes idle again.
-    pub(super) fn wake_if_idle(&self, state: &mut State, is_for_publisher: bool) -> Result<(), PublishError> {
+    /// now, or if a thread can't be spawned.
+    pub(super) fn wake_if_idle(&self, state: &mut State, woken_for: WokenFor) -> Result<(), PublishError> {
         let State::Idle(idle) = state else { return Ok(()) };
         // The policy counts a stream as regularly used if it wakes soon after it went idle. `went_idle_at` is
         // `None` if the stream has been idle ever since it was opened.
@@ -347,7 +350,7 @@ impl StreamCore {
         let this = self.this.upgrade().expect("the caller has a reference");
         let spawned = this.spawn_threads(move |core| {
             let Idle { journal, epoch, .. } = *receiver.recv().expect("it is sent right after the start");
-            core.run_after_waking(journal, epoch, permit, is_for_publisher);
+            core.run_after_waking(journal, epoch, permit, woken_for);
         });
         spawned.map_err(|error| PublishError::Unavailable { reason: system::explain(&error) })?;
         self.set_idle(false);
@@ -368,11 +371,11 @@ impl StreamCore {
         journal: Suspended,
         epoch: usize,
         permit: Permit,
-        is_for_publisher: bool,
+        woken_for: WokenFor,
     ) {
         let first = journal.next_sequence();
         let opened = journal.reopen().map(|journal| self.open_queue(journal, epoch));
-        let activity = Activity::after_waking(permit, is_for_publisher, first);
+        let activity = Activity::after_waking(permit, woken_for, first);
         // If `reopen` has failed, `supervise_writer` recovers as after any other failure of the writer.
         let writer = opened.map_err(|error| error.to_string());
         let suspended_journal = None;

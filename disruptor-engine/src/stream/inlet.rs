@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use disruptor_runtime::Sequence;
 
-use super::batch::{Encoded, Offsets};
+use super::batch::{Batch, Encoded, Offsets};
+use super::idle::WokenFor;
 use super::queue::{Appender, FULL_BATCH_BYTES, Queue, Refusal, SMALL_EVENT_BYTES};
 use super::{Receipt, State, StreamCore};
 use crate::PublishError;
@@ -18,6 +19,14 @@ use crate::memory::{Reservation, Use};
 
 /// How often a publisher that waits for memory checks whether the queue has closed.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What a publisher does if the queue or the memory budget has no room, or the stream is still waking.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum WhenFull {
+    Wait,
+    /// Return `Full` at once.
+    Fail,
+}
 
 /// A publisher's access to the current queue.
 #[derive(Default)]
@@ -70,13 +79,15 @@ impl Inlet {
 
     /// Returns the queue that this publisher has used last, even if that queue has closed. If no queue is
     /// cached, this gets the stream's current queue.
-    ///
-    /// `waits` says whether to wait for an idle stream to wake, or to return [`PublishError::Full`] at once.
     #[inline]
-    pub(super) fn cached_queue(&mut self, core: &StreamCore, waits: bool) -> Result<&Queue, PublishError> {
+    pub(super) fn cached_queue(
+        &mut self,
+        core: &StreamCore,
+        when_full: WhenFull,
+    ) -> Result<&Queue, PublishError> {
         match &mut self.queue {
             Some(queue) => Ok(queue),
-            vacant => Ok(vacant.insert(core.current_queue(waits)?)),
+            vacant => Ok(vacant.insert(core.current_queue(when_full)?)),
         }
     }
 
@@ -87,28 +98,27 @@ impl Inlet {
         if has_closed {
             self.forget_queue();
         }
-        let waits = false;
         match &mut self.queue {
             Some(queue) => Ok(queue),
-            vacant => Ok(vacant.insert(core.current_queue(waits)?)),
+            vacant => Ok(vacant.insert(core.current_queue(WhenFull::Fail)?)),
         }
     }
 
     /// Calls `append` with the stream's queue, and again with the next queue if the first has closed. Returns
     /// the queue's epoch, and the result of `append`.
     ///
-    /// `waits` says whether to wait for an idle stream to wake. `previous` is the receipt of an earlier
-    /// event. If a journal failure has lost that event, this fails without appending.
+    /// `previous` is the receipt of an earlier event. If a journal failure has lost that event, this fails
+    /// without appending.
     #[inline]
     pub(super) fn with_queue<T>(
         &mut self,
         core: &StreamCore,
-        waits: bool,
+        when_full: WhenFull,
         previous: Option<&Receipt>,
         mut append: impl FnMut(&Queue) -> Result<T, Refusal>,
     ) -> Result<(usize, T), PublishError> {
         loop {
-            let queue = self.cached_queue(core, waits)?;
+            let queue = self.cached_queue(core, when_full)?;
             // Don't let the new events follow a gap. Check this only after getting `queue`: the stream
             // records a loss before it creates its next queue, so every loss in an earlier queue is visible
             // here.
@@ -124,8 +134,7 @@ impl Inlet {
         }
     }
 
-    /// Appends encoded events to the queue. If `waits` is true, this waits for room. The events' sync may be
-    /// delayed by up to `self.linger`.
+    /// Appends encoded events to the queue. Their sync may be delayed by up to `self.linger`.
     ///
     /// `previous` is the receipt of an earlier event. If a journal failure has lost that event, this fails
     /// without appending.
@@ -135,11 +144,11 @@ impl Inlet {
         core: &StreamCore,
         stored: &mut Vec<u8>,
         ends: &[usize],
-        waits: bool,
+        when_full: WhenFull,
         previous: Option<&Receipt>,
     ) -> Result<Sent, PublishError> {
         let linger = self.linger;
-        let (epoch, first) = self.with_queue(core, waits, previous, |queue| {
+        let (epoch, first) = self.with_queue(core, when_full, previous, |queue| {
             if ends.is_empty() {
                 // There is nothing to append, so only check that the queue is still open.
                 let no_events = 0;
@@ -147,9 +156,8 @@ impl Inlet {
                 return Ok(None);
             }
             let events = Prepared::new(stored, ends);
-            let mut appender = core.reserve_and_lock(queue, events.encoded(), waits)?;
-            let is_atomic = false;
-            core.add_to_queue(&mut appender, queue.epoch, events, is_atomic);
+            let mut appender = core.reserve_and_lock(queue, events.encoded(), when_full)?;
+            core.add_to_queue(&mut appender, queue.epoch, events);
             Ok(Some(core.publish_added(appender, ends.len(), linger)))
         })?;
         Ok(Sent { epoch, first })
@@ -173,18 +181,15 @@ fn wait_for_memory(reservation: &mut Reservation, bytes: usize, queue: &Queue) -
 }
 
 impl StreamCore {
-    /// Returns the current queue for a publisher. Fails on a standby.
-    ///
-    /// An idle stream has no queue until it has woken. `waits` says whether to wait for that, or return
-    /// `Full`.
+    /// Returns the current queue for a publisher. Fails on a standby. An idle stream has none until it wakes.
     #[cold]
-    fn current_queue(&self, waits: bool) -> Result<Arc<Queue>, PublishError> {
+    fn current_queue(&self, when_full: WhenFull) -> Result<Arc<Queue>, PublishError> {
         if self.is_standby() {
             return Err(PublishError::Standby);
         }
         loop {
             match self.get_queue_or_wake() {
-                Err(PublishError::Full) if waits => self.wait_for_queue(),
+                Err(PublishError::Full) if when_full == WhenFull::Wait => self.wait_for_queue(),
                 result => return result,
             }
         }
@@ -194,8 +199,7 @@ impl StreamCore {
     /// [`PublishError::Full`] instead of waiting for its queue.
     pub(crate) fn get_queue_or_wake(&self) -> Result<Arc<Queue>, PublishError> {
         let mut state = self.state();
-        let is_for_publisher = true;
-        self.wake_if_idle(&mut state, is_for_publisher)?;
+        self.wake_if_idle(&mut state, WokenFor::Publisher)?;
         match &*state {
             State::Suspending(_) | State::Idle(_) | State::Waking => Err(PublishError::Full),
             State::Open(queue) if !queue.is_open() => {
@@ -207,18 +211,20 @@ impl StreamCore {
         }
     }
 
-    /// Reserves the memory of the events, and locks the queue for appending them. If there is no room, this
-    /// waits if `waits` is true, and otherwise returns `Full`.
+    /// Reserves the memory of the events, and locks the queue for appending them.
     #[inline]
     pub(super) fn reserve_and_lock<'q>(
         &self,
         queue: &'q Queue,
         events: Encoded<'_>,
-        waits: bool,
+        when_full: WhenFull,
     ) -> Result<Appender<'q>, Refusal> {
-        let reservation = self.reserve_memory(queue, events, waits)?;
-        let mut appender =
-            if waits { self.lock_once_not_full(queue)? } else { queue.try_append(events.ends.len())? };
+        let reservation = self.reserve_memory(queue, events, when_full)?;
+        let mut appender = if when_full == WhenFull::Wait {
+            self.lock_once_not_full(queue)?
+        } else {
+            queue.try_append(events.ends.len())?
+        };
         appender.reservation = reservation;
         Ok(appender)
     }
@@ -240,14 +246,13 @@ impl StreamCore {
     }
 
     /// Reserves the memory of these events. Returns `None` if they need no reservation, because all of them
-    /// are small or the stream has no budget. If the budget has no room, this waits if `waits` is true, and
-    /// otherwise returns `Full`.
+    /// are small or the stream has no budget.
     #[inline]
     pub(super) fn reserve_memory(
         &self,
         queue: &Queue,
         events: Encoded<'_>,
-        waits: bool,
+        when_full: WhenFull,
     ) -> Result<Option<Reservation>, Refusal> {
         if !self.options.memory.is_limited() {
             return Ok(None);
@@ -259,7 +264,7 @@ impl StreamCore {
         let last_end = events.ends[events.ends.len() - 1];
         let bytes = last_end - events.begin;
         let mut reservation = self.options.memory.empty(Use::Rings);
-        if waits {
+        if when_full == WhenFull::Wait {
             wait_for_memory(&mut reservation, bytes, queue)?;
         } else if !reservation.try_resize(bytes) {
             return Err(Refusal::Full);
@@ -267,29 +272,25 @@ impl StreamCore {
         Ok(Some(reservation))
     }
 
-    /// Adds events to the locked queue. If `is_atomic`, the journal stores all of the events or none.
+    /// Adds events to the locked queue, and returns their batch.
     #[inline]
-    pub(super) fn add_to_queue(
+    pub(super) fn add_to_queue<'a>(
         &self,
-        appender: &mut Appender<'_>,
+        appender: &'a mut Appender<'_>,
         epoch: usize,
         events: Prepared<'_>,
-        is_atomic: bool,
-    ) {
+    ) -> &'a mut Batch {
         let Prepared { stored, ends, ends_of_own_batch } = events;
         let first = appender.next_sequence();
         // Conditional appends must see these keys before the events are committed.
         self.in_flight.record_keys(Encoded::new(stored, ends), epoch, first, &self.signal);
-        let batch = if let Some(batch_ends) = ends_of_own_batch {
+        if let Some(batch_ends) = ends_of_own_batch {
             // The buffer is large, so take it from the caller, and make it a batch of its own.
             appender.adopt(std::mem::take(stored), batch_ends)
         } else {
             let batch = appender.batch();
             batch.extend(Encoded::new(stored, ends));
             batch
-        };
-        if is_atomic {
-            batch.join(first..batch.end());
         }
     }
 
@@ -310,8 +311,7 @@ impl StreamCore {
     /// Waits for room in the queue, copies the events into it, and returns the sequence of the first. There
     /// must be at least one event.
     pub(crate) fn append_copy(&self, queue: &Queue, events: Encoded<'_>) -> Result<Sequence, Refusal> {
-        let waits = true;
-        let mut appender = self.reserve_and_lock(queue, events, waits)?;
+        let mut appender = self.reserve_and_lock(queue, events, WhenFull::Wait)?;
         let first = appender.next_sequence();
         // Conditional appends must see these keys before the events are committed.
         self.in_flight.record_keys(events, queue.epoch, first, &self.signal);

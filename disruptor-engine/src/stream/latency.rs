@@ -27,15 +27,22 @@ struct Measured {
     uncommitted: VecDeque<(Range<Sequence>, Instant)>,
 }
 
+#[derive(PartialEq)]
+pub(super) enum Commit {
+    AtSync,
+    /// The stream is replicated.
+    Later,
+}
+
 impl Latencies {
-    /// Records how long a batch has waited for its sync. `awaits_commit` means that the stream is replicated,
-    /// so the batch is committed later. Does nothing until someone has asked for the histograms.
-    pub(super) fn record_sync(&self, events: Range<Sequence>, first_published: Instant, awaits_commit: bool) {
+    /// Records how long a batch has waited for its sync. Does nothing until someone has asked for the
+    /// histograms.
+    pub(super) fn record_sync(&self, events: Range<Sequence>, first_published: Instant, commit: Commit) {
         let Some(measured) = self.0.get() else { return };
         let mut measured = lock(measured);
         let now = Instant::now();
         measured.until_sync.record(now - first_published, events.end.abs_diff(events.start));
-        if awaits_commit && measured.uncommitted.len() < MAX_UNCOMMITTED_BATCHES {
+        if commit == Commit::Later && measured.uncommitted.len() < MAX_UNCOMMITTED_BATCHES {
             measured.uncommitted.push_back((events, now));
         }
     }

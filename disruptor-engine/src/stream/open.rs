@@ -118,10 +118,7 @@ fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCo
     }
     // Load and save the kept ids before retention runs.
     core.open_kept_ids();
-    // In a replicated stream, the leader proposes which old events to remove. The stored proposal may never
-    // have reached the other replicas, so retention must not act on it yet.
-    let is_replicated = false;
-    core.load_retention_proposal(is_replicated);
+    core.load_undecided_proposal();
     core.update_retention();
     Ok(core)
 }

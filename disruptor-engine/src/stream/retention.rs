@@ -252,11 +252,17 @@ impl StreamCore {
         self.retention_state().hidden_below.min(self.signal.committed())
     }
 
-    /// Loads the leader's proposal for the first event to keep, from this replica's disk.
-    ///
-    /// `is_replicated` is true if the proposal has just come from the leader. It is false when the stream
-    /// opens, because the stored proposal may never have reached another replica.
-    pub(crate) fn load_retention_proposal(&self, is_replicated: bool) {
+    /// Loads the stored proposal for the first event to keep. It may never have reached another replica, so
+    /// retention doesn't act on it yet.
+    pub(super) fn load_undecided_proposal(&self) {
+        if self.options.shares_retention {
+            let proposed = self.read_retention_note().unwrap_or(0);
+            lock(&self.retention.state).proposed = proposed;
+        }
+    }
+
+    /// Loads the proposal that has just come from the leader, and lets retention act on it.
+    pub(crate) fn load_retention_proposal(&self) {
         if !self.options.shares_retention {
             return;
         }
@@ -264,8 +270,7 @@ impl StreamCore {
         let proposed = self.read_retention_note().unwrap_or(0);
         let mut state = lock(&self.retention.state);
         state.proposed = proposed;
-        // Retention removes the events below `decided`. It must not do so until the proposal is replicated.
-        state.decided = if is_replicated { proposed } else { 0 };
+        state.decided = proposed;
         drop(state);
         self.update_retention();
     }

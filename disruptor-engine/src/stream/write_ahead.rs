@@ -26,6 +26,8 @@ use std::time::{Duration, Instant};
 use disruptor_runtime::Sequence;
 
 use super::batch::Batch;
+use super::idle::WokenFor;
+use super::latency::Commit;
 use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
 use super::state::State;
 use super::{Stream, StreamCore, wait, wait_until};
@@ -441,9 +443,7 @@ impl StreamCore {
         assert!(end <= inner.end, "readers can find every synced event");
         let count = inner.unsynced.partition_point(|unsynced| unsynced.events.end <= end);
         for Unsynced { events, since } in inner.unsynced.drain(..count) {
-            // The events are committed in a later step, so have that wait measured too.
-            let awaits_commit = true;
-            self.latencies.record_sync(events, since, awaits_commit);
+            self.latencies.record_sync(events, since, Commit::Later);
         }
         // Release: pairs with the Acquire in the method `synced`.
         self.synced.fetch_max(end, Ordering::Release);
@@ -605,8 +605,7 @@ impl WriteAhead {
         if matches!(*state, State::Idle(_)) {
             // This comes before the writer starts, so that the writer has the last word.
             self.unwritten().set_lacks_room(true);
-            let is_for_publisher = false;
-            if core.wake_if_idle(&mut state, is_for_publisher).is_err() {
+            if core.wake_if_idle(&mut state, WokenFor::Upkeep).is_err() {
                 self.unwritten().set_lacks_room(false);
             }
         }

@@ -23,6 +23,7 @@ use disruptor_runtime::Sequence;
 use super::batch::Batch;
 use super::idle::{Activity, Stopped};
 use super::journal::append_event;
+use super::latency::Commit;
 use super::lookup::UpdateTrigger;
 use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
 use super::write_ahead::Unwritten;
@@ -309,8 +310,8 @@ impl Writer {
         let end = events.end;
         let since = self.waiting.since.take().expect("events are waiting");
         // With a confirmer, events are committed only once they are replicated. Have that wait measured too.
-        let awaits_commit = self.core.has_confirmer();
-        self.core.latencies.record_sync(events, since, awaits_commit);
+        let commit = if self.core.has_confirmer() { Commit::Later } else { Commit::AtSync };
+        self.core.latencies.record_sync(events, since, commit);
         // Free the events' room in the queue before announcing the sync. A publisher that learns of the sync
         // then finds room for its next events.
         self.queue.release(end);

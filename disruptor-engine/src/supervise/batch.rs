@@ -17,6 +17,12 @@ use crate::registry::{Counts, Outcome};
 /// downstream consumers wait for the end of the batch.
 pub(super) const MAX_READ_EVENTS: Sequence = 4_096;
 
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Pass {
+    First,
+    Replay,
+}
+
 /// The outcomes of a batch so far. They count only once the whole batch has succeeded.
 struct Tally {
     /// The counts up to the last event that was read.
@@ -161,8 +167,8 @@ impl<T: Task> Supervisor<T> {
     /// Offers an event to the task, and counts the outcome.
     #[inline]
     fn offer(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<Offer, Failure> {
-        let is_replay = sequence < self.handled.position;
-        let decision = self.give_to_task(sequence, is_replay)?;
+        let pass = if sequence < self.handled.position { Pass::Replay } else { Pass::First };
+        let decision = self.give_to_task(sequence, pass)?;
         if !matches!(decision, Taken::Skipped | Taken::Deferred) {
             self.batch.taken += 1;
             tally.last_taken = sequence;
@@ -178,7 +184,7 @@ impl<T: Task> Supervisor<T> {
             }
             // Ignore a rejection during a replay. The event passed the first time, so downstream consumers
             // may already have received it.
-            Taken::Rejected(_) if is_replay => {}
+            Taken::Rejected(_) if pass == Pass::Replay => {}
             Taken::Rejected(reason) => {
                 // Store the rejection, so that downstream consumers don't get the event.
                 self.consumer.reject(reason).map_err(retried_without_limit)?;
@@ -195,8 +201,7 @@ impl<T: Task> Supervisor<T> {
     fn offer_already_rejected(&mut self, sequence: Sequence, tally: &mut Tally) -> Result<Offer, Failure> {
         if self.is_stateful() {
             // The task may have changed its state before it rejected the event, so replay the event.
-            let is_replay = true;
-            match self.give_to_task(sequence, is_replay)? {
+            match self.give_to_task(sequence, Pass::Replay)? {
                 Taken::Passed | Taken::Filtered | Taken::Rejected(_) => self.batch.taken += 1,
                 Taken::Skipped => {}
                 Taken::Deferred => return Ok(Offer::Deferred),
@@ -280,7 +285,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Gives the most recently read event to the task, and returns what the task decides about it.
     #[inline]
-    pub(super) fn give_to_task(&mut self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
+    pub(super) fn give_to_task(&mut self, sequence: Sequence, pass: Pass) -> Result<Taken, Failure> {
         let event = self.consumer.current().map_err(|error| Failure::Halt(error.to_string()))?;
         self.progress.begin_message(sequence);
         // Record which event to blame, in case the task fails now.
@@ -290,7 +295,7 @@ impl<T: Task> Supervisor<T> {
             // retried in a batch of its own. `Event` would use up one of its attempts.
             _ => Suspect::Among(sequence..sequence + 1),
         };
-        let decision = self.task.take(event, is_replay)?;
+        let decision = self.task.take(event, pass == Pass::Replay)?;
         self.batch.suspect = Suspect::None;
         Ok(decision)
     }

@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use disruptor_runtime::Sequence;
 
-use super::batch::MAX_READ_EVENTS;
+use super::batch::{MAX_READ_EVENTS, Pass};
 use super::retry::retried_without_limit;
 use super::state::{Batch, Mark, Slot, Window};
 use super::{Failure, Report, Supervisor, Taken, Task};
@@ -119,13 +119,12 @@ impl<T: Task> Supervisor<T> {
     /// `Slot` that says what has happened to the event, or `None` if the task can't take the event yet.
     #[inline]
     fn slot_for(&mut self, sequence: Sequence, found: Found) -> Result<Option<Slot>, Failure> {
-        // Only stateless tasks use `Plan::Window`, and a stateless task never replays events.
-        let is_replay = false;
         let slot = match found {
             Found::NotForConsumer => Slot::Skipped,
             Found::AlreadyRejected => Slot::Rejected,
             Found::AlreadyDead => Slot::Dead,
-            Found::Event => match self.give_to_task(sequence, is_replay)? {
+            // Only stateless tasks use `Plan::Window`, and a stateless task never replays events.
+            Found::Event => match self.give_to_task(sequence, Pass::First)? {
                 // The task has only accepted the event. A later report says how it has ended.
                 Taken::Passed => Slot::Unfinished,
                 Taken::Skipped => Slot::Skipped,

@@ -19,6 +19,15 @@ pub struct Events {
     pub hint: Option<&'static str>,
 }
 
+/// What a request says about its body.
+#[derive(Debug, PartialEq)]
+pub enum ContentType {
+    /// It is JSON.
+    Json,
+    /// Nothing, as with `curl --data`.
+    Missing,
+}
+
 impl Events {
     /// One event with these bytes.
     #[must_use]
@@ -42,12 +51,11 @@ impl Events {
     }
 
     /// Finds the events in a complete request: a JSON value, an array of events, or several values.
-    /// `is_untyped` says that the request has no content type of its own, as with `curl --data`.
     ///
     /// # Errors
     /// Returns the first [`Error`] in the request, or [`ErrorKind::TooLarge`] if there are more than
     /// `max_events`. That bounds the memory: the index entry for a very short event is larger than the event.
-    pub fn find(body: Bytes, is_untyped: bool, max_events: usize) -> Result<Self, Error> {
+    pub fn find(body: Bytes, content_type: ContentType, max_events: usize) -> Result<Self, Error> {
         let text = to_utf8(body)?;
         utf8(&text, Location::default())
             .map_err(|error| error.help("save it as UTF-8, or send it as application/octet-stream"))?;
@@ -58,8 +66,10 @@ impl Events {
         if ranges.len() > max_events {
             return Err(Error::new(ErrorKind::TooLarge, format!("there are more than {max_events} events")));
         }
-        let is_stripped =
-            is_untyped && !is_array && ranges.len() > 1 && memchr::memchr2(b'\n', b'\r', &text).is_none();
+        let is_stripped = content_type == ContentType::Missing
+            && !is_array
+            && ranges.len() > 1
+            && memchr::memchr2(b'\n', b'\r', &text).is_none();
         let hint = "`curl --data` removed the line breaks: use `curl --data-binary @FILE` to keep them";
         Ok(Self { hint: is_stripped.then_some(hint), ..Self::json(text, ranges) })
     }

@@ -29,5 +29,5 @@ pub use check::is_value;
 pub use compression::{Decompressed, Decompressor, decompress, decompress_with};
 pub use decoder::{Decoder, decode};
 pub use error::{Error, ErrorKind};
-pub use events::{Events, Part};
+pub use events::{ContentType, Events, Part};
 pub use options::{ColumnType, CsvOptions, DecimalMark, Format, Options, Schema, Syntax};

@@ -3,7 +3,7 @@
 mod fuzz;
 
 use bytes::Bytes;
-use disruptor_decode::{Decoder, Events, Format, Options, decode};
+use disruptor_decode::{ContentType, Decoder, Events, Format, Options, decode};
 use proptest::prelude::*;
 use proptest::sample::select;
 
@@ -145,7 +145,7 @@ fn other_encodings_are_refused_with_their_name() {
         (b"PK\x03\x04\x14", "xlsx"),
         (b"{}\n\"\xE4\"", "line 2, byte 2: this isn't UTF-8"),
     ] {
-        let whole = Events::find(bytes.into(), true, usize::MAX).expect_err(cause);
+        let whole = Events::find(bytes.into(), ContentType::Missing, usize::MAX).expect_err(cause);
         let lines = decode(bytes.into(), Options::new(Format::Ndjson)).expect_err(cause);
         assert!(whole.to_string().contains(cause) && lines.to_string().contains(cause), "{whole}, {lines}");
     }
@@ -153,7 +153,7 @@ fn other_encodings_are_refused_with_their_name() {
 
 #[test]
 fn whole_request_is_a_value_an_array_or_several_values() {
-    let find = |text: &'static str| Events::find(text.into(), true, usize::MAX);
+    let find = |text: &'static str| Events::find(text.into(), ContentType::Missing, usize::MAX);
     for text in ["[{\"a\":1}, 2]\n", "{\"a\":1}\r\n\r\n2\r\n", "\u{FEFF}{\"a\":1}\r2", "{\"a\":1}2"] {
         assert!(find(text).expect(text).iter().eq([&b"{\"a\":1}"[..], b"2"]), "{text}");
     }

@@ -142,14 +142,13 @@ fn read_lines(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes> {
 
 /// Returns the dead letters that the query selects, as lines of JSON.
 fn write_selected(letters: &DeadLetters, settlements: &Settlements, query: &DeadQuery) -> Result<BytesMut> {
-    let writes_only_data = false;
     let mut listing = Listing {
         query,
         includes_settled: query.done,
         settlements,
         remaining: query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS)),
         lines: BytesMut::new(),
-        writer: Writer::new(Frame::Nothing, writes_only_data),
+        writer: Writer::new(Frame::Nothing),
     };
     if query.newest {
         listing.add_newest_first(letters)?;

@@ -197,6 +197,8 @@ impl Ids<'_> {
 pub(super) struct Feed {
     inlet: Inlet,
     max_batch_events: usize,
+    /// Whether the input goes on after an invalid event.
+    pub(super) skips_errors: bool,
     /// The sequence after the last event that this feed published.
     next_sequence: Sequence,
     pub(super) progress: Arc<Progress>,
@@ -206,7 +208,13 @@ impl Feed {
     /// `ring_size` is the number of events that the stream's queue holds. A batch takes at most a quarter of
     /// the queue, but may always have one event.
     pub(super) fn new(inlet: Inlet, ring_size: usize, progress: Arc<Progress>) -> Self {
-        Self { inlet, max_batch_events: (ring_size / 4).max(1), next_sequence: 0, progress }
+        Self {
+            inlet,
+            max_batch_events: (ring_size / 4).max(1),
+            skips_errors: false,
+            next_sequence: 0,
+            progress,
+        }
     }
 
     /// Returns the sequence after the last event that this feed published.
@@ -221,7 +229,6 @@ impl Feed {
         &mut self,
         events: &Events,
         mut ids: Option<Ids<'_>>,
-        skips_errors: bool,
     ) -> Result<Vec<Outcome>, Stop> {
         let mut outcomes = Vec::new();
         for batch in events.parts(self.max_batch_events) {
@@ -233,11 +240,11 @@ impl Feed {
                 // One bad event makes the pipeline refuse the whole batch. Send the events one by one to find
                 // it.
                 Outcome::Refused(_) if batch.len() > 1 => {
-                    self.send_singly(batch, &event_ids, skips_errors, &mut outcomes)?;
+                    self.send_singly(batch, &event_ids, &mut outcomes)?;
                 }
                 outcome => outcomes.push(outcome),
             }
-            if ends_with_refusal(&outcomes) && !skips_errors {
+            if ends_with_refusal(&outcomes) && !self.skips_errors {
                 break;
             }
             if let Some(ids) = &mut ids {
@@ -253,14 +260,13 @@ impl Feed {
         &mut self,
         batch: Part<'_>,
         ids: &[String],
-        skips_errors: bool,
         outcomes: &mut Vec<Outcome>,
     ) -> Result<(), Stop> {
         for (index, event) in batch.singles().enumerate() {
             // `send` takes a slice of ids: here one id, or none if `ids` is empty.
             let own_id: &[String] = ids.get(index..=index).unwrap_or_default();
             outcomes.push(self.send(event, own_id)?);
-            if ends_with_refusal(outcomes) && !skips_errors {
+            if ends_with_refusal(outcomes) && !self.skips_errors {
                 break;
             }
         }

@@ -74,7 +74,6 @@ pub(super) struct Reading {
     /// The name of the source in error messages.
     pub(super) name: String,
     pub(super) decoder: Decoder,
-    skips_errors: bool,
     /// An event's id is `PREFIX/INDEX`, with the event's index in the source. If `None`, the events have no
     /// ids.
     pub(super) id_prefix: Option<String>,
@@ -87,11 +86,10 @@ pub(super) struct Reading {
 }
 
 impl Reading {
-    pub(super) fn new(name: String, decoder: Decoder, skips_errors: bool) -> Self {
+    pub(super) fn new(name: String, decoder: Decoder) -> Self {
         Self {
             name,
             decoder,
-            skips_errors,
             id_prefix: None,
             processed_events: 0,
             checksum: 0,
@@ -131,14 +129,21 @@ impl Reading {
     /// Skips a line that can't be decoded, or fails if that isn't allowed. An earlier pass may have handled
     /// the line already.
     fn pass_over_invalid(&mut self, error: Error, feed: &Feed) -> Result<(), Stop> {
+        if error.is_fatal && feed.skips_errors {
+            return Err(Stop::Error(format!(
+                "{}: {} (this can't be skipped, because the rest of the data depends on it)",
+                self.name,
+                with_format_hint(error)
+            )));
+        }
         let has_caught_up_with_earlier_pass = self.processed_events >= self.published_events;
         // Report the error if the line is new. Always report a fatal error, because the decoder can't go on.
         if has_caught_up_with_earlier_pass || error.is_fatal {
-            return self.skip_or_stop(error.is_fatal, with_format_hint(error).to_string(), feed);
+            return self.skip_or_stop(with_format_hint(error).to_string(), feed);
         }
         // The earlier pass got past this line. Without `skips_errors`, it can't have skipped the line, so it
         // must have decoded the line with other options, and published it. Count the line as that event.
-        if !self.skips_errors {
+        if !feed.skips_errors {
             self.processed_events += 1;
         }
         Ok(())
@@ -159,13 +164,12 @@ impl Reading {
     fn publish_new(&mut self, decoded: &Events, feed: &mut Feed) -> Result<(), Stop> {
         let ids = self.id_prefix.as_deref().map(|prefix| Ids { prefix, next: self.processed_events });
         let mut payloads = decoded.iter();
-        for outcome in feed.publish(decoded, ids, self.skips_errors)? {
+        for outcome in feed.publish(decoded, ids)? {
             let count = match outcome {
                 Outcome::Published { events, .. } => events,
                 Outcome::Refused(reason) => {
-                    let is_fatal = false;
                     let number_from_one = self.processed_events + 1;
-                    self.skip_or_stop(is_fatal, format!("event {number_from_one}: {reason}"), feed)?;
+                    self.skip_or_stop(format!("event {number_from_one}: {reason}"), feed)?;
                     1
                 }
             };
@@ -190,17 +194,11 @@ impl Reading {
         Ok(())
     }
 
-    /// Counts an invalid event as skipped. Fails instead if the input doesn't skip errors, or if the decoder
-    /// can't get past the error (`is_fatal`).
-    fn skip_or_stop(&self, is_fatal: bool, reason: String, feed: &Feed) -> Result<(), Stop> {
+    /// Counts an invalid event as skipped. Fails instead if the input doesn't skip errors.
+    fn skip_or_stop(&self, reason: String, feed: &Feed) -> Result<(), Stop> {
         let reason = format!("{}: {reason}", self.name);
-        if !self.skips_errors {
+        if !feed.skips_errors {
             return Err(Stop::Error(reason));
-        }
-        if is_fatal {
-            return Err(Stop::Error(format!(
-                "{reason} (this can't be skipped, because the rest of the data depends on it)"
-            )));
         }
         feed.progress.count_skipped(reason);
         Ok(())

@@ -24,9 +24,10 @@ impl Kind for StdinInput {
 
     /// Returns the function that the input's thread runs. It shows in the input's status how reading ended.
     fn build(&self, _: &Context<'_>, mut feed: Feed) -> Box<dyn FnOnce() + Send> {
+        feed.skips_errors = self.skip_mistakes;
         // The empty string is the file's name, which standard input doesn't have.
         let decoder = Decoder::new(reading::options(Some(self.form), &self.csv, ""));
-        let reading = Reading::new(NAME.to_owned(), decoder, self.skip_mistakes);
+        let reading = Reading::new(NAME.to_owned(), decoder);
         Box::new(move || match read(reading, &mut feed) {
             Ok(()) | Err(Stop::Asked) => feed.progress.show_ended(),
             Err(Stop::Error(error)) => feed.progress.show_failed(error),

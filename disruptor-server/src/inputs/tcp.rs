@@ -61,7 +61,8 @@ impl Kind for TcpInput {
         problems
     }
 
-    fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
+    fn build(&self, context: &Context<'_>, mut feed: Feed) -> Box<dyn FnOnce() + Send> {
+        feed.skips_errors = true;
         let input = self.clone();
         let address = address(self, context.sources);
         let account = context.stream.memory().clone();
@@ -299,11 +300,10 @@ fn publish(
     responses: &mut Vec<u8>,
     silent_client: Option<&String>,
 ) -> Result<(), Stop> {
-    let skips_errors = true;
     for found in decoder {
         match found.map_err(reading::with_format_hint) {
             Ok(events) => {
-                for outcome in feed.publish(&events, None, skips_errors)? {
+                for outcome in feed.publish(&events, None)? {
                     match (silent_client, outcome) {
                         (None, outcome) => append_outcome(responses, outcome),
                         (Some(client), Outcome::Refused(why)) => {

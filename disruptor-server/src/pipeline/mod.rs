@@ -147,12 +147,9 @@ impl Pipeline {
         stored: Option<api::Definition>,
         kinds: &StageKinds,
     ) -> Result<Self, Vec<api::Problem>> {
-        let plan = Plan::build(&definition, kinds, stored.as_ref() == Some(&definition))?;
+        let plan = Plan::build(&definition, kinds, stored.as_ref())?;
         let is_restoring = restore_mark::exists(directory).map_err(|problem| vec![problem])?;
-        // A queue that exceeds the memory budget is normally refused. But if the stored definition already
-        // has this queue size, the queue is shrunk instead, so that an existing pipeline still opens.
-        let may_shrink_queue = stored.as_ref().is_some_and(|stored| stored.size == definition.size);
-        let options = plan.stream_options(&definition, kinds, may_shrink_queue)?;
+        let options = plan.stream_options(&definition, kinds, stored.as_ref())?;
         // A service writes missing outputs again.
         if stored.is_some() && !kinds.services.is_outputs(&definition) {
             check_stream_not_lost(directory)?;
@@ -187,8 +184,7 @@ impl Pipeline {
         kinds: &StageKinds,
         stream: Stream,
     ) -> Result<Self, Vec<api::Problem>> {
-        let was_accepted = true;
-        let plan = Plan::build(&definition, kinds, was_accepted)?;
+        let plan = Plan::build(&definition, kinds, Some(&definition))?;
         Self::assemble(directory, definition, plan, read_definition(directory).ok(), kinds, stream)
     }
 
@@ -267,10 +263,7 @@ impl Pipeline {
         definition: &api::Definition,
         kinds: &StageKinds,
     ) -> Result<Options, Vec<api::Problem>> {
-        // The cluster has already accepted the queue's size. So a server with too little memory shrinks its
-        // queue, instead of refusing the replica.
-        let was_accepted = true;
-        Plan::build(definition, kinds, was_accepted)?.stream_options(definition, kinds, was_accepted)
+        Plan::build(definition, kinds, Some(definition))?.stream_options(definition, kinds, Some(definition))
     }
 
     /// Whether this directory contains a pipeline that [`new`](Self::new) created.

@@ -24,14 +24,15 @@ impl Plan {
     /// Validates a definition, compiles its filters and maps, and orders its stages. Returns all problems
     /// that it finds, and not just the first.
     pub(super) fn new(definition: &Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
-        Self::build(definition, kinds, false)
+        Self::build(definition, kinds, None)
     }
 
-    /// Like [`new`](Self::new). A definition that `was_accepted` may have parts that are no longer allowed.
+    /// Like [`new`](Self::new). A definition that equals the `accepted` one may have parts that are no
+    /// longer allowed.
     pub(super) fn build(
         definition: &Definition,
         kinds: &StageKinds,
-        was_accepted: bool,
+        accepted: Option<&Definition>,
     ) -> Result<Self, Vec<Problem>> {
         let mut problems = definition::problems(definition);
         // Refuse stages and inputs that would write to a service's pipelines, and settings that a service
@@ -48,6 +49,7 @@ impl Plan {
         }
         let (stage_problems, filters_and_maps) = stages::check(definition, &kinds.stages);
         problems.extend(stage_problems);
+        let was_accepted = accepted == Some(definition);
         // Such a stage or input waits until it is allowed again.
         problems.retain(|it| !(was_accepted && it.code == disruptor_api::Code::NotAllowed));
         match Flow::read(definition, &kinds.stages.custom, &filters_and_maps) {
@@ -63,12 +65,13 @@ impl Plan {
     }
 
     /// Returns the options of the pipeline's stream. If the stream's queue would exceed the memory budget,
-    /// this shrinks the queue if `may_shrink_queue` is set, and fails otherwise.
+    /// this fails. But if the `accepted` definition has that size too, the queue shrinks, so that an existing
+    /// pipeline still opens, and a server with too little memory doesn't refuse a replica.
     pub(super) fn stream_options(
         &self,
         definition: &Definition,
         kinds: &StageKinds,
-        may_shrink_queue: bool,
+        accepted: Option<&Definition>,
     ) -> Result<Options, Vec<Problem>> {
         let mut options = own_options(definition, &self.flow);
         // A service has two pipelines, its log and its outputs. The outputs need options of their own.
@@ -84,6 +87,7 @@ impl Plan {
             options = options.idle(policy.clone());
         }
         let name = definition.name.as_str();
+        let may_shrink_queue = accepted.is_some_and(|it| it.size == definition.size);
         crate::memory::fit_into_budget(options, kinds.memory().account(name), name, may_shrink_queue)
             .map_err(|problem| vec![problem])
     }

@@ -73,17 +73,16 @@ impl Deliveries {
 
     /// Adds an event for a pipeline.
     pub(super) fn add(&mut self, target: &str, event: &Event<'_>) {
-        self.add_with_data(target, event, event.payload(), event.is_json());
+        self.add_with_data(target, event, event.payload());
     }
 
     /// Adds an event that gets its data from [`replace_data`](Self::replace_data).
     pub(super) fn add_without_data(&mut self, target: &str, event: &Event<'_>) {
-        let is_json = false;
-        self.add_with_data(target, event, &[], is_json);
+        self.add_with_data(target, event, &[]);
     }
 
-    fn add_with_data(&mut self, target: &str, event: &Event<'_>, data: &[u8], is_json: bool) {
-        let delivery = Delivery::new(&self.source, event, data, is_json);
+    fn add_with_data(&mut self, target: &str, event: &Event<'_>, data: &[u8]) {
+        let delivery = Delivery::new(&self.source, event, data);
         self.pending_bytes += data.len();
         if !self.targets.contains_key(target) {
             self.targets.insert(target.to_owned(), Target::default());

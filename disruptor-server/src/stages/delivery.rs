@@ -31,11 +31,11 @@ impl Delivery {
     }
 
     /// Creates the delivery of an event, with `data` in place of the event's own data.
-    pub(super) fn new(source: &str, event: &Event<'_>, data: &[u8], is_json: bool) -> Self {
+    pub(super) fn new(source: &str, event: &Event<'_>, data: &[u8]) -> Self {
         Self {
             id: routed_id(source, event),
             data: data.to_vec(),
-            is_json,
+            is_json: event.is_json(),
             time: event.time(),
             key: event.key().map(str::to_owned),
             kind: event.kind().map(str::to_owned),

@@ -93,7 +93,7 @@ impl Neighbours {
     ) -> Result<Membership, Problem> {
         let mut pipelines = self.pipelines();
         let targets_of = |name: &str| pipelines.get(name).map(|neighbour| &neighbour.targets);
-        reject_cycle(definition, self.hides_names(), targets_of)?;
+        self.reject_cycle(definition, targets_of)?;
         // The number lets the guard tell this pipeline from a later one with the same name.
         // Relaxed: the numbers only have to differ.
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
@@ -110,7 +110,25 @@ impl Neighbours {
     pub(crate) fn check(&self, definition: &Definition) -> Result<(), Problem> {
         let pipelines = self.pipelines();
         let targets_of = |name: &str| pipelines.get(name).map(|neighbour| &neighbour.targets);
-        reject_cycle(definition, self.hides_names(), targets_of)
+        self.reject_cycle(definition, targets_of)
+    }
+
+    /// Fails if events could return to a definition's pipeline. `targets_of` returns the pipelines to which
+    /// another pipeline publishes.
+    fn reject_cycle<'a>(
+        &self,
+        definition: &Definition,
+        targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
+    ) -> Result<(), Problem> {
+        for (target, pointer) in targets(definition) {
+            let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
+            let cycle = show_cycle(&definition.name, &path, self.hides_names());
+            let text = format!("the pipelines would form a cycle: {cycle}");
+            let help = "change or remove one of these routes, so that no event can return to a pipeline that it \
+                        has left";
+            return Err(Problem::new(text).at(pointer).help(help));
+        }
+        Ok(())
     }
 
     /// Returns a handle for publishing to a pipeline. Fails if the pipeline doesn't exist, or belongs to a
@@ -136,32 +154,14 @@ pub(crate) fn check_together(definitions: &[Definition]) -> Vec<(usize, Problem)
         .map(|definition| (definition.name.as_str(), targets(definition).into_keys().collect()))
         .collect();
     // All names come from the caller's own file, so none is secret.
-    let hides_names = false;
+    let neighbours = Neighbours::default();
     let mut problems = Vec::new();
     for (index, definition) in definitions.iter().enumerate() {
-        if let Err(problem) = reject_cycle(definition, hides_names, |name| all.get(name)) {
+        if let Err(problem) = neighbours.reject_cycle(definition, |name| all.get(name)) {
             problems.push((index, problem));
         }
     }
     problems
-}
-
-/// Fails if events could return to a definition's pipeline. `targets_of` returns the pipelines to which
-/// another pipeline publishes. With `hides_names`, the error names only pipelines that the definition names.
-fn reject_cycle<'a>(
-    definition: &Definition,
-    hides_names: bool,
-    targets_of: impl Fn(&str) -> Option<&'a BTreeSet<String>>,
-) -> Result<(), Problem> {
-    for (target, pointer) in targets(definition) {
-        let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
-        let cycle = show_cycle(&definition.name, &path, hides_names);
-        let text = format!("the pipelines would form a cycle: {cycle}");
-        let help = "change or remove one of these routes, so that no event can return to a pipeline that it \
-                    has left";
-        return Err(Problem::new(text).at(pointer).help(help));
-    }
-    Ok(())
 }
 
 /// Shows a cycle as `own -> target -> other -> own`. `path` has all names after the first `own`. With

@@ -21,21 +21,15 @@ use crate::stored::cursor::check_version;
 use crate::stored::effect_names::{EFFECT_PREFIX, position_name};
 use crate::stored::manifest::{Manifest, Stage, UNRECORDED};
 
-/// Returns how this build starts on the surveyed data, or why it must not. `stages` are the build's stages,
-/// and `leads` says whether this replica is the leader.
-pub(crate) fn judge(
-    stages: &[StageInfo],
-    config: &Config,
-    mut survey: Survey,
-    leads: bool,
-) -> Result<Plan, Failure> {
+/// Returns how this build starts on the surveyed data, or why it must not. `stages` are the build's stages.
+pub(crate) fn judge(stages: &[StageInfo], config: &Config, mut survey: Survey) -> Result<Plan, Failure> {
     let chosen = take_chosen_snapshot(&mut survey, config)?;
     let mut draft = Draft {
         config,
         survey: &survey,
         chosen: chosen.as_ref(),
         // A standby can't rely on an empty log, because it may just not have received the entries yet.
-        is_log_empty: leads && survey.log.end == 0,
+        is_log_empty: !survey.is_standby && survey.log.end == 0,
         manifest: Manifest { stages: Vec::new(), ..survey.manifest.clone() },
         resharded: Vec::new(),
         rebuilds: config.ignores_snapshots,
@@ -45,7 +39,7 @@ pub(crate) fn judge(
     admit_shapes(&mut draft.manifest, config, draft.is_log_empty)?;
     draft.outdate_snapshots();
     // Only a leader knows how far the effects have got, and where the log ends.
-    if leads {
+    if !survey.is_standby {
         check_dropped_effects(&survey.manifest, &draft.manifest, &survey.pending_effects, config)?;
         draft.manifest = draft.manifest.effective_by(survey.log.end);
     }
@@ -137,7 +131,7 @@ impl Draft<'_> {
             0
         };
         let id = unused_id(info.name, &self.survey.manifest);
-        Ok(Stage { id, ..Stage::new(info.name, is_effect, first_sequence) })
+        Ok(Stage { id, is_effect, ..Stage::new(info.name, first_sequence) })
     }
 
     /// Prepares for a new stage that computes its state from the whole log. Fails if the run starts from a

@@ -22,6 +22,8 @@ use crate::stored::source::Source;
 /// The stored data, as far as it decides whether a build can run.
 #[derive(Clone)]
 pub(crate) struct Survey {
+    /// Whether this is a standby's copy, which may lack entries and the effects' positions.
+    pub(crate) is_standby: bool,
     pub(crate) log: Range<Sequence>,
     /// The newest manifest, or what older data shows instead.
     pub(crate) manifest: Manifest,
@@ -104,6 +106,7 @@ pub(crate) fn survey<D: Declaration>(
         None => Vec::new(),
     };
     Ok(Survey {
+        is_standby: false,
         log: sequences,
         manifest,
         lists_stages,
@@ -208,10 +211,10 @@ fn infer_manifest(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &
             // The manifest lists removed stages as `retired`, so that no other stage gets their ids.
             retired.push(name.clone());
         } else {
-            stages.push(stateful_stage(name, first_sequence));
+            stages.push(Stage::new(name, first_sequence));
         }
     }
-    stages.extend(effects.iter().map(|name| effect_stage(name)));
+    stages.extend(effects.iter().map(|name| Stage { is_effect: true, ..Stage::new(name, 0) }));
     Manifest::with_stages(stages, retired)
 }
 
@@ -223,18 +226,7 @@ fn infer_saved_stages(saved: &[Saved], decisions: &Decisions) -> Vec<Stage> {
         let name = &workers[0].stage;
         // A stage that isn't in `new_stages` began at 0.
         let first_sequence = decisions.new_stages.get(name).copied().unwrap_or(0);
-        stages.push(Stage { workers: Some(workers.len()), ..stateful_stage(name, first_sequence) });
+        stages.push(Stage { workers: Some(workers.len()), ..Stage::new(name, first_sequence) });
     }
     stages
-}
-
-fn effect_stage(name: &str) -> Stage {
-    let is_effect = true;
-    let first_sequence = 0;
-    Stage::new(name, is_effect, first_sequence)
-}
-
-fn stateful_stage(name: &str, first_sequence: Sequence) -> Stage {
-    let is_effect = false;
-    Stage::new(name, is_effect, first_sequence)
 }

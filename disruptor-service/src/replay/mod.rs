@@ -352,8 +352,7 @@ impl<D: Declaration> Replay<D> {
     /// Plans a leader's start on the stored data that `survey` describes: which snapshot to load, and which
     /// manifest to record. Fails if this build must not run on that data.
     fn plan(&self, survey: Survey) -> Result<Plan, Failure> {
-        let leads = true;
-        judge(D::STAGES, &self.shared.config, survey, leads)
+        judge(D::STAGES, &self.shared.config, survey)
     }
 
     /// Returns the places from which this build can replay under `manifest`, the latest first: each usable

@@ -234,7 +234,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let samples = newest_samples(&found);
         let handled_below = handled_end(&found, written);
         let Plan { manifest, snapshot, snapshot_bytes, resharded, needs_snapshot } =
-            judge(D::STAGES, &shared.config, found, leads)?;
+            judge(D::STAGES, &shared.config, Survey { is_standby: !leads, ..found })?;
 
         let builds = Builds::load(log)?;
         let answered = Answered::load(log.directory());

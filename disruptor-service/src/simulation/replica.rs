@@ -253,8 +253,7 @@ impl<D: Declaration> Checks<D> {
         let stored = Stored { disk, snapshot };
         let written_outputs = None;
         let survey = survey(&stored, &service.recipe, &service.config, &decisions, written_outputs)?;
-        let leads = true;
-        let plan = judge(D::STAGES, &service.config, survey, leads)?;
+        let plan = judge(D::STAGES, &service.config, survey)?;
         let restored_at = plan.snapshot.as_ref().map(|snapshot| snapshot.cursor.next);
         let limits = Limits::new(service.log.max_event_bytes(), service.outputs.max_event_bytes());
         let machine = Machine::new(&service.recipe, &service.config, plan, decisions, limits)?;

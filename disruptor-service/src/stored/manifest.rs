@@ -91,12 +91,12 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    pub(crate) fn new(name: &str, is_effect: bool, first: Sequence) -> Self {
+    pub(crate) fn new(name: &str, first: Sequence) -> Self {
         Self {
             id: name.to_owned(),
             name: name.to_owned(),
             former_names: Vec::new(),
-            is_effect,
+            is_effect: false,
             workers: None,
             shard_key: None,
             first,
@@ -138,8 +138,7 @@ impl Manifest {
     /// Returns a manifest under which no stateful stage ever runs its handler. `Machine::router` uses it to
     /// find out which workers a call would reach, without handling the call.
     pub(crate) fn unstarted(stages: &[StageInfo]) -> Self {
-        let is_effect = false;
-        let stages = stages.iter().map(|info| Stage::new(info.name, is_effect, UNRECORDED)).collect();
+        let stages = stages.iter().map(|info| Stage::new(info.name, UNRECORDED)).collect();
         Self::with_stages(stages, Vec::new())
     }
 

@@ -83,8 +83,7 @@ impl Node {
     /// the node raises it when the first seed responds.
     pub(super) fn new(settings: Settings, address: SocketAddr, generation: u64, mut rng: SmallRng) -> Self {
         let session = rng.random();
-        let has_left = false;
-        let identity = Identity::new(&settings.name, address, session, generation, has_left);
+        let identity = Identity::new(&settings.name, address, session, generation);
         // Each node numbers the changes to its list of pipelines. `swim` gossips the latest numbers, and
         // `copies` reads them to keep its copies of the lists up to date.
         let change_numbers = ChangeNumbers::new(identity.session);

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::node::Node;
 use super::replica::{Following, Replica, SUPERSEDED};
 use crate::raft::decisions::election::{Step, decide};
+use crate::raft::formats::message::Call;
 use crate::raft::formats::types::{Ballot, Key};
 
 const SEARCH_DELAY: Duration = Duration::from_millis(5);
@@ -62,7 +63,8 @@ impl Replica {
             peers.mark_unchanged();
             let vote = self.vote();
             let asked_at = Instant::now();
-            let others = self.endpoint.survey(&self.key, self.history(), std::mem::take(&mut is_first)).await;
+            let survey = Call::Survey { is_first: std::mem::take(&mut is_first) };
+            let others = self.endpoint.survey_with(&self.key, self.history(), survey).await;
             let own = self.standing();
             let members = self.members();
             if own.is_leader {

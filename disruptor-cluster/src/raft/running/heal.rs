@@ -126,7 +126,7 @@ impl Healer {
         if found_at.elapsed() < PATIENCE {
             return Ok(None);
         }
-        let others = self.endpoint.survey(&self.site.key, checkpoint.history, false).await;
+        let others = self.endpoint.survey(&self.site.key, checkpoint.history).await;
         if is_dispensable(checkpoint.known_history(), &others) {
             return Ok(Some(Cure::MoveAside));
         }

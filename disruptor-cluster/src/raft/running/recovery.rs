@@ -107,7 +107,7 @@ impl Node {
         let mut initial_end = None;
         let deadline = Instant::now() + ELECTION_TIME;
         loop {
-            let mut standings = self.endpoint.survey(key, None, false).await;
+            let mut standings = self.endpoint.survey(key, None).await;
             if let Ok(own) = self.replica(key).map(|it| it.standing()) {
                 initial_end.get_or_insert(own.end);
                 standings.push(own);

@@ -238,9 +238,7 @@ impl Replica {
 
     /// Asks all connected nodes about their replicas.
     pub(crate) async fn survey(&self) -> Vec<Standing> {
-        // `true` would tell the other replicas that this replica has just begun to search for a leader.
-        let begins_leader_search = false;
-        self.endpoint.survey(&self.key, self.history(), begins_leader_search).await
+        self.endpoint.survey(&self.key, self.history()).await
     }
 
     /// Connects to the replica on `disk`, in order to copy its stream. The copy uses the peer's separate

@@ -29,10 +29,10 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::wal::{OpenLogs, Record, Wal, closed};
+use super::wal::{OpenLogs, Record, Wal, closed, entries_in, last_events_end};
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{
-    Ballot, Change, Content, Entry, History, Id, LogId, StoredEntry, Types, Vote, content_bytes, next_index,
+    Ballot, Change, Entry, History, Id, LogId, StoredEntry, Types, Vote, content_bytes, next_index,
 };
 use crate::raft::world::World;
 
@@ -281,18 +281,6 @@ fn call_back(callbacks: Vec<Callback>, written: &io::Result<Sequence>) {
     }
 }
 
-fn entries_in(records: &[Record]) -> impl DoubleEndedIterator<Item = &StoredEntry> {
-    records.iter().filter_map(|it| if let Record::Entry(entry) = it { Some(entry) } else { None })
-}
-
-/// Returns the sequence after the last event in these records.
-fn last_events_end(records: &[Record]) -> Option<Sequence> {
-    entries_in(records).rev().find_map(|entry| match &entry.content {
-        Content::Change(Change::Events(events)) => Some(events.0.end()),
-        _ => None,
-    })
-}
-
 impl Log {
     /// Reads the log that follows a checkpoint. Damage is [`ErrorKind::InvalidData`].
     pub(crate) fn open(
@@ -411,7 +399,7 @@ impl Log {
     /// Does one write, and reports the result to the state and the callbacks.
     fn write_and_report(&self, write: &NextWrite, callbacks: Vec<Callback>, runtime: &Handle) {
         let events_end = last_events_end(&write.records);
-        let written = self.write_to_disk(write, events_end.is_some());
+        let written = self.write_to_disk(write);
         self.state().finish_write(write, &written);
         let is_synced = written.is_ok();
         // Run the callbacks on the runtime. They wake several tasks, and each wake-up from this thread would
@@ -424,12 +412,12 @@ impl Log {
 
     /// Appends the records with one sync, and returns the new end of the `Wal`. Fails at once if an earlier
     /// write has failed.
-    fn write_to_disk(&self, write: &NextWrite, has_events: bool) -> io::Result<Sequence> {
+    fn write_to_disk(&self, write: &NextWrite) -> io::Result<Sequence> {
         if write.is_log_closed {
             return Err(closed());
         }
         self.0.world.check_disk()?;
-        self.wal().write(&write.records, has_events)
+        self.wal().write(&write.records)
     }
 
     /// Changes the state, and waits until the record of that change is durable.

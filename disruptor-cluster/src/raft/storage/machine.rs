@@ -118,10 +118,10 @@ pub(crate) struct State {
 }
 
 impl State {
-    pub(crate) fn new(applied: Applied, is_mid_catch_up: bool) -> Self {
+    pub(crate) fn new(applied: Applied) -> Self {
         // `applied` serves as openraft's current snapshot. There is none before the first entry.
         let snapshot = if applied.last.is_some() { Some(applied.clone()) } else { None };
-        Self { checkpointed: applied.last, snapshot, applied, is_mid_catch_up, ..Self::default() }
+        Self { checkpointed: applied.last, snapshot, applied, ..Self::default() }
     }
 
     /// Returns what the next checkpoint may cover, which is usually everything applied so far.

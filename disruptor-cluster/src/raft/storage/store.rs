@@ -238,18 +238,20 @@ impl Site {
         // From here on, `Stream::wait_for_notes` waits for a confirmation through this handle.
         let notes = source.watch_notes();
         let Checkpoint { replica, disk, past, .. } = checkpoint;
+        let is_mid_catch_up = self.is_mid_catch_up()?;
         let machine = Machine::new(Shared {
             log,
             world: Arc::clone(&self.storage.world),
             stream: write_ahead,
             consumers: replica::Replica::new(&stream).map_err(io::Error::other)?,
             source: Mutex::new(Some(source)),
-            state: Mutex::new(State::new(checkpoint.applied.clone(), self.is_mid_catch_up()?)),
+            state: Mutex::new(State::new(checkpoint.applied.clone())),
             catch_up_mark_path: self.catch_up_mark_path(),
             applied_end: watch::Sender::new(checkpoint.applied.next),
             checkpoint_path: self.checkpoint_path(),
             last_checkpoint: Mutex::new(Some(checkpoint)),
         });
+        machine.state().is_mid_catch_up = is_mid_catch_up;
         machine.stream.close_files_if_idle();
         let past = match past {
             // `rank` shows how up to date a replica from NATS is. It still lacks the end of the events, which
@@ -468,11 +470,8 @@ impl Store {
             let member = Member { disk: site.storage.identity.id(), name: node_name.to_owned() };
             let members = (Some(entry), Members::of_voters([(leader, member)].into()));
             let next = self.stream.committed();
-            let is_mid_catch_up = false;
-            *self.machine.state() = State::new(
-                Applied { last: Some(entry), members, next, ..Applied::default() },
-                is_mid_catch_up,
-            );
+            *self.machine.state() =
+                State::new(Applied { last: Some(entry), members, next, ..Applied::default() });
             self.machine.applied_end.send_replace(next);
             log.begin_history(history, Ballot { term, leader, is_won: false }, entry);
         }

@@ -12,7 +12,7 @@ use disruptor_journal::tools::Patch;
 use disruptor_journal::{Check, Encoder, Error, Journal, Options, Reader, Retention, Sequence, Suspended};
 use serde::{Deserialize, Serialize};
 
-use crate::raft::formats::types::{Ballot, History, Id, StoredEntry, encode};
+use crate::raft::formats::types::{Ballot, Change, Content, History, Id, StoredEntry, encode};
 use crate::replication::repair::{is_loss, open_salvage};
 
 /// The flags of a record's first and last chunk.
@@ -52,6 +52,18 @@ pub(crate) enum Record {
     Committed(Id),
     /// The replica has joined this history.
     History(History),
+}
+
+pub(super) fn entries_in(records: &[Record]) -> impl DoubleEndedIterator<Item = &StoredEntry> {
+    records.iter().filter_map(|it| if let Record::Entry(entry) = it { Some(entry) } else { None })
+}
+
+/// Returns the sequence after the last event in these records.
+pub(super) fn last_events_end(records: &[Record]) -> Option<Sequence> {
+    entries_in(records).rev().find_map(|entry| match &entry.content {
+        Content::Change(Change::Events(events)) => Some(events.0.end()),
+        _ => None,
+    })
 }
 
 /// Counts a node's open logs, each of which has a clone of the `Arc` around this.
@@ -344,8 +356,7 @@ impl Wal {
     }
 
     /// Appends records with one sync, and returns the log's new end. A suspended log is opened for that.
-    /// `has_events` says whether any of the records holds events of the stream.
-    pub(crate) fn write(&mut self, records: &[Record], has_events: bool) -> io::Result<Sequence> {
+    pub(crate) fn write(&mut self, records: &[Record]) -> io::Result<Sequence> {
         let was_suspended = matches!(self.files, Some(Files::Suspended(_)));
         // If the write fails, `self.files` stays `None`, so that a failed sync is never retried.
         let files = self.files.take().ok_or_else(closed)?;
@@ -362,7 +373,7 @@ impl Wal {
         self.files = Some(Files::Open(journal, open_token));
         // A log that was opened only for a write without events, such as a vote, is idle. If too many logs
         // are open, suspend it again, so that the node doesn't run out of files.
-        let is_idle = was_suspended && !has_events;
+        let is_idle = was_suspended && last_events_end(records).is_none();
         if is_idle && self.are_too_many_open() {
             self.suspend()?;
         }

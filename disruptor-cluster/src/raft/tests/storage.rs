@@ -170,8 +170,7 @@ fn write_former_log(site: &Site) -> PathBuf {
     let batch = Batch::from_lengths(0, &[1, 1], b"ab").expect("the lengths are right");
     let content = Content::Change(Change::Events(Events(Arc::new(batch))));
     let entry = StoredEntry { id: Id { term: 1, leader: 1, index: 1 }, content };
-    let has_events = true;
-    wal.write(&[Record::Entry(entry)], has_events).expect("written");
+    wal.write(&[Record::Entry(entry)]).expect("written");
     wal.suspend().expect("suspended");
     log
 }
@@ -307,8 +306,7 @@ async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
     for (number, harm) in harms.into_iter().enumerate() {
         let site = node.site(&number.to_string());
         let store = site.open(Repair::Nothing, &mut drop).expect("opened");
-        let has_events = true;
-        let end = store.machine.log.wal().write(&[Record::Truncate(None)], has_events).expect("written");
+        let end = store.machine.log.wal().write(&[Record::Truncate(None)]).expect("written");
         let log = site.raft_directory().join(log_name(store.replica));
         assert_eq!(find_damage(&log, end).expect("read"), None, "an intact log needn't be suspended");
         assert!(!site.scrub(&store.machine, &mut drop).expect("checked"));
@@ -330,8 +328,7 @@ async fn a_scrub_removes_a_damaged_spare_segment_and_the_replica_keeps_its_vote(
     let site = node.site("stream");
     let store = site.open(Repair::Nothing, &mut drop).expect("opened");
     let replica = store.replica;
-    let has_events = true;
-    let write = || store.machine.log.wal().write(&[Record::Truncate(None)], has_events).expect("written");
+    let write = || store.machine.log.wal().write(&[Record::Truncate(None)]).expect("written");
     let end = write();
     store.machine.log.wal().suspend().expect("suspended");
     let spare = site.raft_directory().join(log_name(replica)).join("00000000000000000002.segment");

@@ -126,7 +126,7 @@ impl Endpoint {
 
     /// Returns this node's greeting. It names the addresses that are connected or have dialled this node
     /// lately, so that the peer dials them too.
-    fn greeting(&self, max_silence: Duration, is_peer_outdated: bool) -> Greeting {
+    fn greeting(&self, max_silence: Duration) -> Greeting {
         let connected = self.peers.connected.borrow();
         let mut known = Vec::new();
         for (address, state) in lock(&self.peers.addresses).iter() {
@@ -143,15 +143,13 @@ impl Endpoint {
             lineage: self.identity.lineage(),
             known,
             timeout: max_silence,
-            is_outdated: is_peer_outdated,
+            is_outdated: false,
         }
     }
 
     async fn dial(self: &Arc<Self>, address: &str, max_silence: Duration) -> io::Result<(Socket, Greeting)> {
         let opening = self.world.dial(address).await?;
-        // This node greets first, so it can't have judged the peer's disk yet.
-        let is_peer_outdated = false;
-        let own = self.greeting(max_silence, is_peer_outdated);
+        let own = self.greeting(max_silence);
         let (socket, peer) = exchange_greetings(opening, &own).await?;
         self.refuse_other_cluster_or_same_id(&peer)?;
         self.refuse_outdated_disks(&own, &peer)?;
@@ -310,14 +308,13 @@ impl Endpoint {
         let max_silence = peer.timeout.max(self.settings.lease);
         // A refused peer still gets a greeting, from which it learns why.
         if let Err(refusal) = self.refuse_other_cluster_or_same_id(&peer) {
-            let is_peer_outdated = false;
-            let own = self.greeting(max_silence, is_peer_outdated);
+            let own = self.greeting(max_silence);
             write_greeting(&mut socket, &own).await?;
             return Err(refusal);
         }
         // A peer whose disk is an outdated copy still gets the greeting, which tells it to take a new id.
         let is_peer_outdated = !self.identity.remember_unless_outdated(&peer.lineage);
-        let own = self.greeting(max_silence, is_peer_outdated);
+        let own = Greeting { is_outdated: is_peer_outdated, ..self.greeting(max_silence) };
         write_greeting(&mut socket, &own).await?;
         self.dial_back(&peer.address, is_peer_outdated);
         // If this node has taken a new id meanwhile, the greeting that it has sent names the wrong id.

@@ -101,11 +101,21 @@ impl Endpoint {
     /// Asks all connected nodes for the state (`Standing`) of their replicas of the Raft group `key`. Returns
     /// the replies that arrive within the time of a leader's lease.
     ///
-    /// `history` names the Raft log of the asking replica, if it has one. `is_first` marks the first survey
-    /// of a search for a leader, which prompts the other replicas to look for a leader, too.
-    pub(crate) async fn survey(&self, key: &Key, history: Option<History>, is_first: bool) -> Vec<Standing> {
+    /// `history` names the Raft log of the asking replica, if it has one.
+    pub(crate) async fn survey(&self, key: &Key, history: Option<History>) -> Vec<Standing> {
+        self.survey_with(key, history, Call::Survey { is_first: false }).await
+    }
+
+    /// Like [`survey`](Self::survey). The first survey of a search for a leader prompts the other replicas to
+    /// look for a leader, too.
+    pub(crate) async fn survey_with(
+        &self,
+        key: &Key,
+        history: Option<History>,
+        survey: Call,
+    ) -> Vec<Standing> {
         let peers = self.peers.all();
-        let request = Request::Group(key.clone(), history, Call::Survey { is_first });
+        let request = Request::Group(key.clone(), history, survey);
         let calls =
             peers.iter().map(|peer| tokio::time::timeout(self.settings.lease, peer.link.call(&request)));
         let mut standings = Vec::new();

@@ -142,17 +142,16 @@ impl Client {
         }
     }
 
-    /// Asks the target replica for its vote. A pre-vote only asks whether it would grant one, and starts no
-    /// term. Every failure is reported to openraft as `Unreachable`.
+    /// Asks the target replica for its vote. Every failure is reported to openraft as `Unreachable`.
     async fn ask_for_vote(
         &self,
         request: VoteRequest<Types>,
-        is_pre_vote: bool,
+        round: Round,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let vote = request.vote.into();
         let last = request.last_log_id.map(Into::into);
         let is_transfer = request.leadership_transfer_from.is_some();
-        let message = Protocol::Vote { vote, last, is_transfer, is_pre_vote };
+        let message = Protocol::Vote { vote, last, is_transfer, is_pre_vote: round == Round::PreVote };
         match self.call(message).await.map_err(unreachable)? {
             Reply::Voted { vote, last, is_granted } => {
                 Ok(VoteResponse::new(Vote::from(vote), last.map(Into::into), is_granted))
@@ -191,14 +190,20 @@ impl NetBackoff<Types> for Client {
     }
 }
 
+#[derive(PartialEq)]
+enum Round {
+    /// Only asks whether a replica would grant its vote, and starts no term.
+    PreVote,
+    Vote,
+}
+
 impl NetVote<Types> for Client {
     async fn vote(
         &mut self,
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let is_pre_vote = false;
-        self.ask_for_vote(request, is_pre_vote).await
+        self.ask_for_vote(request, Round::Vote).await
     }
 
     async fn pre_vote(
@@ -206,8 +211,7 @@ impl NetVote<Types> for Client {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        let is_pre_vote = true;
-        self.ask_for_vote(request, is_pre_vote).await
+        self.ask_for_vote(request, Round::PreVote).await
     }
 }
 

@@ -117,8 +117,9 @@ struct Feed<'a, M: MessageType, A> {
 impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     fn restore(setup: &'a mut Setup<M>, agent: &'a mut A) -> Result<Self, BoxError> {
         // If nothing is saved yet, ask the agent: `save` returns `None` if it has no state.
-        let has_state = setup.snapshot.is_some() || agent.save().is_some();
-        setup.route.refuse_state_if_by_load(has_state)?;
+        if setup.snapshot.is_some() || agent.save().is_some() {
+            setup.route.refuse_state_if_by_load()?;
+        }
         if let Some(snapshot) = &setup.snapshot {
             agent.load(snapshot)?;
         }

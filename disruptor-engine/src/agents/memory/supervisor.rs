@@ -65,8 +65,7 @@ fn report_failure<M: MessageType>(
     reason: String,
 ) -> Failure {
     let failure = setup.output.end_failed_attempt(reason);
-    let needs_operator = false;
-    setup.shared.progress.fail(failure.reason().to_owned(), needs_operator);
+    setup.shared.progress.fail(failure.reason().to_owned(), matches!(failure, Failure::Halt(_)));
     // The agent remembers the attempts and outputs of only one failed message at a time. So urgent messages
     // must not overtake this message while it is being retried.
     if let Some(overtaking) = &mut setup.overtaking

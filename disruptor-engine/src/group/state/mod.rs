@@ -167,8 +167,7 @@ impl GroupState {
         self.dispatcher.counts.skipped += skipped as u64;
         self.dispatcher.rewind(to);
         // Each lease contains the id of its run, so replacing the runs invalidates the leases.
-        let is_rerun = true;
-        self.run = Run::new(is_rerun);
+        self.run = Run { is_rerun: true, ..self.run.with_new_id() };
         self.sealed_runs = Vec::new();
         self.is_run_inherited = false;
         self.mark_unsaved();

@@ -51,7 +51,7 @@ impl GroupState {
         self.ensure_inherited_run_is_sealed();
         // The call above has put the old id into `sealed_runs`. Draw random ids until one isn't in that list.
         while self.end_of_sealed_run(self.run.id).is_some() {
-            self.run = Run::new(self.run.is_rerun);
+            self.run = self.run.with_new_id();
         }
         self.is_run_inherited = false;
         self.mark_unsaved();

@@ -8,6 +8,7 @@ use super::encoder::append;
 use crate::memory::Reservation;
 use crate::stream::StreamCore;
 use crate::stream::batch::{Batch, Encoded};
+use crate::stream::inlet::WhenFull;
 use crate::stream::queue::{Appender, Queue};
 use crate::{Message, PublishError};
 
@@ -54,8 +55,8 @@ impl StreamCore {
     ) -> Result<Option<Reservation>, PublishError> {
         let new_events = encode_without_time(batch, messages, max_bytes)?;
         // The queue is locked, so fail instead of waiting for memory.
-        let waits = false;
-        let reservation = self.reserve_memory(queue, new_events, waits).map_err(|_| PublishError::Full)?;
+        let reservation =
+            self.reserve_memory(queue, new_events, WhenFull::Fail).map_err(|_| PublishError::Full)?;
         // Record the events' keys, because a conditional append must also check uncommitted events.
         self.in_flight.record_keys(new_events, queue.epoch, first, &self.signal);
         Ok(reservation)

@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime};
 use disruptor_runtime::Sequence;
 
 use super::condition::{Check, Condition};
-use super::inlet::Inlet;
+use super::inlet::{Inlet, WhenFull};
 use super::queue::{FULL_BATCH_BYTES, Queue};
 use super::waits::Room;
 use super::{Receipt, StreamCore};
@@ -129,8 +129,7 @@ impl Publisher {
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing.
     pub fn publish<'a>(&mut self, message: impl Into<Message<'a>>) -> Result<Receipt, PublishError> {
-        let waits = true;
-        self.publish_all([message.into()], waits)
+        self.publish_all([message.into()], WhenFull::Wait)
     }
 
     /// Publishes an event if the queue has a free slot, and otherwise returns [`PublishError::Full`].
@@ -138,8 +137,7 @@ impl Publisher {
     /// # Errors
     /// Returns a [`PublishError`] and publishes nothing.
     pub fn try_publish<'a>(&mut self, message: impl Into<Message<'a>>) -> Result<Receipt, PublishError> {
-        let waits = false;
-        self.publish_all([message.into()], waits)
+        self.publish_all([message.into()], WhenFull::Fail)
     }
 
     /// Publishes an event from an async task, on any executor. While the queue is full, the task sleeps. If
@@ -181,8 +179,7 @@ impl Publisher {
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Receipt, PublishError> {
-        let waits = true;
-        self.publish_all(messages, waits)
+        self.publish_all(messages, WhenFull::Wait)
     }
 
     /// Like [`publish_batch`](Self::publish_batch), but publishes nothing if the `previous` event was lost in
@@ -195,9 +192,8 @@ impl Publisher {
         previous: Option<&Receipt>,
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Receipt, PublishError> {
-        let waits = true;
         let check = None;
-        let result = self.send_all(messages, waits, previous, check);
+        let result = self.send_all(messages, WhenFull::Wait, previous, check);
         self.end_call(result)
     }
 
@@ -211,8 +207,7 @@ impl Publisher {
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
     ) -> Result<Receipt, PublishError> {
-        let waits = false;
-        self.publish_all(messages, waits)
+        self.publish_all(messages, WhenFull::Fail)
     }
 
     /// Like [`try_publish_batch`](Self::try_publish_batch), but skips the events that an earlier attempt with
@@ -246,11 +241,10 @@ impl Publisher {
         key: Option<IdempotencyKey<'_>>,
         messages: impl Iterator<Item = Message<'a>> + Clone,
     ) -> Result<Receipt, PublishError> {
-        let waits = false;
         let check = None;
         let result = match key {
             Some(key) => self.send_once(key, messages, previous, check),
-            None => self.send_all(messages, waits, previous, check),
+            None => self.send_all(messages, WhenFull::Fail, previous, check),
         };
         self.end_call(result)
     }
@@ -292,10 +286,9 @@ impl Publisher {
         let max_event_bytes = core.options.max_event;
         let events = messages.len();
         assert!(events > 0, "an empty batch has no first event");
-        let waits = false;
         // `try_append` fails if the queue is full or closed, which `with_queue` deals with. Any error of
         // `append_in_place` passes through as `append_result`.
-        let (epoch, append_result) = inlet.with_queue(core, waits, previous, |queue: &Queue| {
+        let (epoch, append_result) = inlet.with_queue(core, WhenFull::Fail, previous, |queue: &Queue| {
             let appender = queue.try_append(events)?;
             Ok(core.append_in_place(queue, appender, messages.clone(), max_event_bytes))
         })?;
@@ -371,10 +364,9 @@ impl Publisher {
         let messages =
             messages.iter().map(|message| Message { key: message.key.or(condition.key), ..*message });
         let previous = None;
-        let waits = false;
         let result = match key {
             Some(idempotency_key) => self.send_once(idempotency_key, messages, previous, Some(check)),
-            None => self.send_all(messages, waits, previous, Some(check)),
+            None => self.send_all(messages, WhenFull::Fail, previous, Some(check)),
         };
         self.end_call(result)
     }
@@ -409,19 +401,17 @@ impl Publisher {
         due: SystemTime,
         message: impl Into<Message<'a>>,
     ) -> Result<Receipt, PublishError> {
-        let waits = true;
-        self.publish_all([Message { due: Some(due), ..message.into() }], waits)
+        self.publish_all([Message { due: Some(due), ..message.into() }], WhenFull::Wait)
     }
 
-    /// Publishes messages without a condition, an idempotency key or a previous event to depend on. If the
-    /// queue is full, this waits if `waits` is true, and otherwise returns `PublishError::Full`.
+    /// Publishes messages without a condition, an idempotency key or a previous event to depend on.
     fn publish_all<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
-        waits: bool,
+        when_full: WhenFull,
     ) -> Result<Receipt, PublishError> {
         let (previous, check) = (None, None);
-        let result = self.send_all(messages, waits, previous, check);
+        let result = self.send_all(messages, when_full, previous, check);
         self.end_call(result)
     }
 }

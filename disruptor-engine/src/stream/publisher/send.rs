@@ -13,7 +13,7 @@ use crate::lock::lock;
 use crate::stream::batch::Encoded;
 use crate::stream::condition::Check;
 use crate::stream::ids::StoredPrefix;
-use crate::stream::inlet::{Inlet, Sent};
+use crate::stream::inlet::{Inlet, Sent, WhenFull};
 use crate::stream::{Receipt, StreamCore};
 use crate::{Message, PublishError};
 
@@ -54,11 +54,10 @@ impl Publisher {
             // made it false, and the retry must succeed anyway.
             check = None;
         }
-        let waits = false;
         let Sent { epoch, first } = match check {
             // Events from an earlier attempt would break the condition, so make it expect the last of them.
             Some(check) => check.resuming_after(last_duplicate).send(stored, ends)?,
-            None => inlet.send(core, stored, ends, waits, previous)?,
+            None => inlet.send(core, stored, ends, WhenFull::Fail, previous)?,
         };
         if let Some(first) = first {
             ids.add_to_key(new_key, first, new_digests);
@@ -66,14 +65,14 @@ impl Publisher {
         Ok(Receipt::of_call(core, epoch, first, ends.len(), last_duplicate))
     }
 
-    /// Publishes the messages, apart from those whose id is known. If `waits` is true, this waits for room.
+    /// Publishes the messages, apart from those whose id is known.
     ///
     /// - With a `check`, publishes only if that condition holds.
     /// - Without a `check`, publishes nothing if the `previous` event was lost.
     pub(super) fn send_all<'a>(
         &mut self,
         messages: impl IntoIterator<Item = Message<'a>>,
-        waits: bool,
+        when_full: WhenFull,
         previous: Option<&Receipt>,
         mut check: Option<Check<'_>>,
     ) -> Result<Receipt, PublishError> {
@@ -90,7 +89,7 @@ impl Publisher {
         ids.make_room()?;
 
         let queue_capacity = core.options.ring;
-        if waits && ends.len() > queue_capacity {
+        if when_full == WhenFull::Wait && ends.len() > queue_capacity {
             assert!(check.is_none(), "a conditional append never waits");
             return send_in_parts(core, inlet, Encoded::new(stored, ends), previous, &mut ids);
         }
@@ -104,7 +103,7 @@ impl Publisher {
         }
         let Sent { epoch, first } = match check {
             Some(check) => check.send(stored, ends)?,
-            None => inlet.send(core, stored, ends, waits, previous)?,
+            None => inlet.send(core, stored, ends, when_full, previous)?,
         };
         ids.add_and_unlock(first);
         Ok(Receipt::of_call(core, epoch, first, ends.len(), last_duplicate))
@@ -122,7 +121,6 @@ fn send_in_parts(
 ) -> Result<Receipt, PublishError> {
     // The stream must not go idle between the parts.
     let _held = core.hold_active();
-    let waits = true;
     let mut sent_events = 0_usize;
     let mut receipt: Option<Receipt> = None;
     let queue_capacity = core.options.ring;
@@ -130,7 +128,7 @@ fn send_in_parts(
         // Passing the preceding part's receipt makes this part fail if an earlier part was lost.
         let previous = receipt.as_ref().or(previous);
         let (epoch, first) =
-            inlet.with_queue(core, waits, previous, |queue| core.append_copy(queue, part))?;
+            inlet.with_queue(core, WhenFull::Wait, previous, |queue| core.append_copy(queue, part))?;
         let part_events = part.ends.len();
         // Record this part's ids now, because the part can be stored even if a later part fails. If the
         // journal loses this part, its recovery removes the ids again. `ids` holds the lock that the recovery

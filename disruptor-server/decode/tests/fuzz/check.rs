@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use bytes::Bytes;
-use disruptor_decode::{Decoder, Events, Format, Options, decompress, is_value};
+use disruptor_decode::{ContentType, Decoder, Events, Format, Options, decompress, is_value};
 use serde_json::value::RawValue;
 
 const FORMATS: [Format; 6] =
@@ -53,7 +53,7 @@ pub(crate) fn check(input: &[u8]) {
     if str::from_utf8(input).is_ok() && input.iter().filter(|byte| b"[{".contains(byte)).count() <= 128 {
         assert_eq!(is_value(input), is_json(input));
     }
-    if let Ok(events) = Events::find(Bytes::copy_from_slice(input), false, usize::MAX) {
+    if let Ok(events) = Events::find(Bytes::copy_from_slice(input), ContentType::Json, usize::MAX) {
         events.iter().for_each(assert_is_line_of_json);
     }
 }

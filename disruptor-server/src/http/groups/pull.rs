@@ -126,9 +126,8 @@ impl Obstacle {
 impl Page {
     /// Begins the body `{"events":[...],"lease":N}`, which `finish` completes.
     fn new(memory: Reservation, hosted: &Hosted) -> Self {
-        let writes_only_data = false;
         // `Frame::Nothing` puts no separator between events, because the page adds the commas itself.
-        let writer = Writer::new(Frame::Nothing, writes_only_data);
+        let writer = Writer::new(Frame::Nothing);
         // If the events are a service's outputs, their data is converted to JSON.
         let writer = writer.converting(hosted.pipeline.output_as_json());
         Self { bytes: BytesMut::from("{\"events\":["), memory, writer, events: 0, obstacle: None }

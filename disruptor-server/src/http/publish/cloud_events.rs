@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use axum::body::Bytes;
 use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
-use disruptor_decode::Events;
+use disruptor_decode::{ContentType, Events};
 use disruptor_engine::{Attributes, Message, PublishError};
 use percent_encoding::percent_decode;
 use serde::Deserialize;
@@ -272,11 +272,9 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events> {
 /// Splits JSON text into events, and fails unless there is exactly one.
 fn only_event(text: Bytes) -> Result<Events> {
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
-    // Reject a body that isn't JSON, instead of taking it as one event of text.
-    let is_untyped = false;
     // Any count but 1 is an error. This limit only bounds the memory for a body with many values.
     let max_events = 2;
-    match Events::find(text, is_untyped, max_events) {
+    match Events::find(text, ContentType::Json, max_events) {
         Ok(events) if events.len() == 1 => Ok(events),
         Ok(_) => Err(not_one_value()),
         // This is how the decoder reports more than `max_events` values.

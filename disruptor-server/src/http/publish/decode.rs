@@ -5,7 +5,7 @@
 //! doubled until decoding succeeds.
 
 use axum::body::Bytes;
-use disruptor_decode::{Error, ErrorKind, Events, Format, Options};
+use disruptor_decode::{ContentType, Error, ErrorKind, Events, Format, Options};
 
 use crate::http::body::{BodyMemory, COPIES};
 use crate::http::problem::Result;
@@ -52,12 +52,13 @@ impl Undecoded {
 /// Splits a body into events, with at most `max_bytes` of additional memory.
 fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Result<Events, Undecoded> {
     let max_events = max_bytes / INDEX_BYTES_PER_EVENT;
+    let find = |content_type| {
+        Events::find(body.clone(), content_type, max_events).map_err(Undecoded::under_memory_limit)
+    };
     match layout {
         Layout::Bytes => Ok(Events::one(body.clone())),
-        Layout::Json | Layout::Untyped => {
-            let is_untyped = matches!(layout, Layout::Untyped);
-            Events::find(body.clone(), is_untyped, max_events).map_err(Undecoded::under_memory_limit)
-        }
+        Layout::Json => find(ContentType::Json),
+        Layout::Untyped => find(ContentType::Missing),
         Layout::Lines => decode_lines(body, max_events),
         Layout::Csv(options) => decode_csv(body, options.clone(), max_bytes),
     }

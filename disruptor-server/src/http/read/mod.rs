@@ -237,7 +237,7 @@ impl<'a> ReadPlan<'a> {
     fn reading(&self, app: &Shared, consumer: Reader, connection: &Connection, caller: Caller) -> Reading {
         let pipeline = &self.hosted.pipeline;
         let is_bare = self.query.bare.unwrap_or(false);
-        let writer = Writer::new(self.frame, is_bare).converting(pipeline.output_as_json());
+        let writer = Writer::new(self.frame).bare(is_bare).converting(pipeline.output_as_json());
         // Charge the reader's buffers to both the pipeline and the client's address.
         let account = pipeline.stream().memory().clone().with_client(caller.address);
         let outlet = Outlet::new(connection.clone(), account);

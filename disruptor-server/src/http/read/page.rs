@@ -34,8 +34,7 @@ impl Page {
             // A large event comes in several chunks, and the page can't end between them.
             let is_full = self.event_bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event();
             if is_full {
-                let is_cut_short = true;
-                return Ok(self.close(is_cut_short));
+                return Ok(self.close());
             }
             match self.reading.next(WRITE_BYTES).await {
                 Step::Events { bytes, .. } => {
@@ -54,28 +53,27 @@ impl Page {
         let ends_with_whole_event = self.event_bytes > 0 && !self.reading.is_within_event();
         match end {
             End::Complete => {
-                let is_cut_short = self.reading.has_reached_limit();
-                Ok(self.close(is_cut_short))
+                if !self.reading.has_reached_limit() {
+                    // Nothing is left for another page.
+                    self.range.end = self.range.start;
+                }
+                Ok(self.close())
             }
             // Reading has stopped early, but the page is valid as it is, so just close it. If the error
             // persists, the request for the next page gets it, with the right HTTP status.
-            _ if ends_with_whole_event => {
-                let is_cut_short = true;
-                Ok(self.close(is_cut_short))
-            }
+            _ if ends_with_whole_event => Ok(self.close()),
             End::Gone(failure) | End::Failed(failure) => Err(failure),
             End::Stopping | End::Closed => Err(ApiError::later("the pipeline was closed during the request")),
         }
     }
 
-    /// Marks the page as complete, and returns the text after its events. `is_cut_short` says that a limit or
-    /// an error has ended the page, so that more events may follow.
-    fn close(&mut self, is_cut_short: bool) -> Bytes {
+    /// Marks the page as complete, and returns the text after its events.
+    fn close(&mut self) -> Bytes {
         self.is_complete = true;
         // The client's next page begins at `next`. Until reading has begun, `next_sequence()` is 0, so use
         // this page's start instead.
         let next = self.reading.next_sequence().max(self.range.start);
-        let has_more = is_cut_short && next < self.range.end;
+        let has_more = next < self.range.end;
         format!("],\"next\":{next},\"more\":{has_more}}}\n").into()
     }
 }

@@ -49,7 +49,8 @@ impl Kind for FileInput {
         problems
     }
 
-    fn build(&self, context: &Context<'_>, feed: Feed) -> Box<dyn FnOnce() + Send> {
+    fn build(&self, context: &Context<'_>, mut feed: Feed) -> Box<dyn FnOnce() + Send> {
+        feed.skips_errors = self.skip_mistakes;
         Follower::build(self.clone(), context, feed)
     }
 

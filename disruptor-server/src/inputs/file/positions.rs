@@ -206,10 +206,16 @@ mod tests {
         let inlet = Inlet::new(stream.publisher(), Turns::default());
         let definitions =
             BTreeMap::from([("log".to_owned(), InputDefinition::File(FileInput::new("a.log")))]);
-        let is_replicated = false;
-        let lease = Lease::new(&Arc::default(), &Definition::new("orders"));
-        let inputs =
-            Inputs::new(scratch.path(), definitions, is_replicated, Sources::default(), inlet, lease);
+        let pipeline = Definition::new("orders");
+        let lease = Lease::new(&Arc::default(), &pipeline);
+        let inputs = Inputs::new(
+            scratch.path(),
+            definitions,
+            pipeline.is_replicated(),
+            Sources::default(),
+            inlet,
+            lease,
+        );
         // This thread stands for the input's, which is in the middle of a long scan.
         let progress = Arc::new(Progress::default());
         let name = inputs.definitions.keys().next().expect("there is one").clone();

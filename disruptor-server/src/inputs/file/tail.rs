@@ -63,7 +63,7 @@ impl Tail {
         let checksum = known.checksum.filter(|_| can_resume);
         let decoder =
             if checksum.is_some() { Decoder::resume(options, known.lines) } else { Decoder::new(options) };
-        let mut reading = Reading::new(name, decoder, input.skip_mistakes);
+        let mut reading = Reading::new(name, decoder);
         if let Some(checksum) = checksum {
             reading.checksum = checksum;
         } else if offset > 0 {

@@ -77,10 +77,8 @@ impl Exec {
     fn new(stage: ExecStage, environment: &Environment, source: String) -> Self {
         // `stage` only names the program, and the operator's configuration has the command line.
         let command = environment.permissions.get().programs.get(&stage.program).cloned().unwrap_or_default();
-        // A bare line has only the event's data, without its sequence, time and key.
-        let is_bare = !stage.envelope;
         Self {
-            writer: Writer::new(Frame::Lines, is_bare),
+            writer: Writer::new(Frame::Lines).bare(!stage.envelope),
             command: command.into(),
             program: None,
             had_sigterm_since_response: false,

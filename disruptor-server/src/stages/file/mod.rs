@@ -240,9 +240,6 @@ impl Files {
         };
         let last = current.as_ref().map(|current| current.last_event);
         tracing::debug!(directory = %ledger.directory().display(), last, "a file stage has opened its files");
-        // A bare line has only the event's data. The stage needs the sequence and time too, to recognise the
-        // line later.
-        let is_bare = false;
         Ok(Self {
             // If the last event is unknown, any event may be in the older files.
             maybe_written_up_to: last.unwrap_or(Sequence::MAX),
@@ -253,7 +250,8 @@ impl Files {
             must_remove_old_files: true,
             current,
             search: None,
-            writer: Writer::new(Frame::Lines, is_bare),
+            // The stage needs the sequence and time, to recognise a line later.
+            writer: Writer::new(Frame::Lines),
             buffer: BytesMut::new(),
             last_buffered: NO_EVENT,
         })

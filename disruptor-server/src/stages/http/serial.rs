@@ -37,12 +37,11 @@ enum Content {
 
 impl Serial {
     pub(super) fn new(endpoint: Arc<Endpoint>, max_batch_events: usize) -> Self {
-        let is_bare = false;
         Self {
             client: endpoint.client(),
             endpoint,
             max_batch_events,
-            writer: Writer::new(Frame::Lines, is_bare),
+            writer: Writer::new(Frame::Lines),
             body: BytesMut::new(),
             content: Content::Nothing,
             uncounted_attempt: None,
