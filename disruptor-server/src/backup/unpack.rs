@@ -28,7 +28,8 @@ pub(crate) struct Options {
 impl Options {
     pub(super) fn stops(self, definition: &Definition) -> bool {
         // A service's log has no stages that an operator could start.
-        (self.is_stopped || acts_outside(definition)) && !crate::services::is_log(definition)
+        let acts_outside = definition.stages.values().any(|stage| crate::stages::kind(stage).acts_outside());
+        (self.is_stopped || acts_outside) && !crate::services::is_log(definition)
     }
 }
 
@@ -235,12 +236,6 @@ impl Unpacker {
         pipeline::write_definition(&self.directory, &pipeline::as_local(&definition)).map_err(failed)?;
         Ok(definition)
     }
-}
-
-/// Whether a stage would repeat its effects on another system, even if the restore is only a test.
-fn acts_outside(definition: &Definition) -> bool {
-    use disruptor_api::StageDefinition::{Exec, Http, Nats};
-    definition.stages.values().any(|stage| matches!(stage, Http(_) | Nats(_) | Exec(_)))
 }
 
 impl Drop for Unpacker {

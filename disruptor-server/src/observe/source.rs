@@ -4,13 +4,14 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{PipelineStatus, StageDefinition, StageStatus};
+use disruptor_api::{PipelineStatus, StageStatus};
 use disruptor_engine::AlertLimits;
 use disruptor_engine::health::Reading;
 use disruptor_engine::supervise::{LatencyHistogram, Status};
 
 use crate::pipelines::Hosted;
 use crate::services::log_latencies;
+use crate::stages::kind_of;
 
 /// Something that takes events and has stages: a served pipeline, a declared pipeline or an engine.
 pub(crate) trait Source: Send + Sync {
@@ -110,10 +111,7 @@ fn sample_stage(
     supervisor_status: Option<Status>,
     is_service: bool,
 ) -> StageSample {
-    let target = match hosted.pipeline.spec().stages.get(&stage.name) {
-        Some(StageDefinition::Http(stage)) => Some(disruptor_api::masked_url(&stage.url)),
-        _ => None,
-    };
+    let target = kind_of(hosted.pipeline.spec(), &stage.name).masked_url();
     // A reading holds the figures from which the engine decides whether a stage is stuck, lagging or failing.
     let reading = Reading {
         position: stage.position,

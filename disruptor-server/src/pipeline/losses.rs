@@ -3,13 +3,13 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{Definition, Retention, StageDefinition};
+use disruptor_api::{Definition, Retention};
 use disruptor_engine::Sequence;
 
 use super::Pipeline;
 use super::kinds::StageKinds;
 use super::plan::Plan;
-use crate::stages::kind_name;
+use crate::stages::kind_of;
 
 /// How long a change waits for stages to finish their backlogs. Under load, each has one at any moment.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(2);
@@ -26,12 +26,6 @@ fn acting(plan: &Plan) -> impl Iterator<Item = &str> {
 fn selection<'a>(definition: &'a Definition, plan: &Plan, stage: &str) -> Vec<impl PartialEq + use<'a>> {
     let names = plan.flow.before(stage).chain([stage]).filter(|it| plan.filters_and_maps.contains_key(*it));
     names.map(|name| definition.stages.get(name)).collect()
-}
-
-/// Returns the filters with which a `route` stage selects events.
-fn routing<'a>(definition: &'a Definition, stage: &str) -> Option<impl PartialEq + use<'a>> {
-    let StageDefinition::Route(route) = definition.stages.get(stage)? else { return None };
-    Some((&route.when, &route.by))
 }
 
 /// Describes the change of retention, unless `new` keeps every event that `old` keeps.
@@ -91,10 +85,10 @@ impl Pipeline {
         for stage in acting(&self.plan) {
             let backlog = end - consumers.iter().find(|it| it.name == stage).map_or(0, |it| it.position);
             let is_removed = plan.flow.graph.stage_named(stage).is_none();
-            if backlog > 0 && (is_removed || kind_name(&self.definition, stage) != kind_name(new, stage)) {
+            let [old_kind, new_kind] = [&self.definition, new].map(|it| kind_of(it, stage));
+            if backlog > 0 && (is_removed || old_kind.name() != new_kind.name()) {
                 losses.push(format!("removing `{stage}` would drop its backlog of {backlog} events"));
-            } else if backlog > 0
-                && (is_filtered_anew(stage) || routing(&self.definition, stage) != routing(new, stage))
+            } else if backlog > 0 && (is_filtered_anew(stage) || old_kind.selectors() != new_kind.selectors())
             {
                 losses.push(format!(
                     "other filters or maps would apply to the {backlog} events that wait for `{stage}`"

@@ -178,7 +178,7 @@ impl Stages {
             lease.permit = Permit::of(&context);
             Stage {
                 name: name.to_owned(),
-                kind: stages::kind_name(definition, name).to_owned(),
+                kind: stages::kind_of(definition, name).name().to_owned(),
                 after: plan.flow.after(name).map(str::to_owned).collect(),
                 recipe: stages::build(&context),
                 view: View::of(&filters_and_maps, plan.flow.before(name)),

@@ -5,7 +5,7 @@ use disruptor_topology::{Drawing, Producers as DrawnProducers};
 
 use super::definition::DEFAULT_QUEUE_SLOTS;
 use super::flow::{Flow, JOURNAL};
-use crate::stages::kind_name;
+use crate::stages::kind_of;
 
 /// Describes a pipeline's stages for the API. `flow` has the graph of the stages in `definition`, and their
 /// order.
@@ -25,7 +25,7 @@ pub(super) fn topology(definition: &Definition, flow: &Flow) -> Topology {
     for &stage in flow.plan.order() {
         let name = flow.graph.name(stage);
         // Every pipeline has the stage `journal`, so the definition gives no kind for it.
-        let kind = if name == JOURNAL { JOURNAL } else { kind_name(definition, name) };
+        let kind = if name == JOURNAL { JOURNAL } else { kind_of(definition, name).name() };
         let after = flow.after(name).map(str::to_owned).collect();
         stages.push(TopologyStage { name: name.to_owned(), kind: kind.to_owned(), after });
     }

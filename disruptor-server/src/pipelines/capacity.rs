@@ -10,7 +10,7 @@ use disruptor_engine::IdlePolicy;
 use disruptor_engine::system::Limit;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::stages::kind_name;
+use crate::stages::kind;
 
 /// The file descriptors for the server itself, and for the connections that it is rejecting.
 const SERVER_FILES: usize = 32;
@@ -148,12 +148,7 @@ impl Capacity {
 /// Returns how many files a pipeline may keep open while it is idle. An idle dead-letter stream has no open
 /// file.
 fn idle_files(definition: &Definition) -> usize {
-    // A stage keeps its output file or its connection, and `exec` keeps the three pipes to its program.
-    let stage_files = definition.stages.keys().map(|name| match kind_name(definition, name) {
-        "file" | "http" | "nats" => 1,
-        "exec" => 3,
-        _ => 0,
-    });
+    let stage_files = definition.stages.values().map(|stage| kind(stage).idle_files());
     // An idle stream keeps its journal's lock.
     let stream_files = 1;
     stream_files + stage_files.sum::<usize>()

@@ -10,7 +10,7 @@ use super::view::PureStage;
 use super::{Environment, Permissions};
 
 /// The state for validating one stage. JSON pointers are relative to the stage's definition.
-pub(super) struct Check<'a> {
+pub(crate) struct Check<'a> {
     pub(super) environment: &'a Environment,
     /// The stage's name.
     pub(super) name: &'a str,

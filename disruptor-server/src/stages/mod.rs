@@ -60,7 +60,7 @@ use view::PureStage;
 const MAX_BATCH_BYTES: usize = 4 << 20;
 
 /// A kind of stage, implemented by its definition. Pointers are JSON pointers relative to that definition.
-trait Kind<'a> {
+pub(crate) trait Kind<'a> {
     /// Returns the key that selects this kind in a definition.
     fn name(&self) -> &'static str;
 
@@ -86,10 +86,30 @@ trait Kind<'a> {
     fn runs_in_dry_run(&self) -> bool {
         false
     }
+
+    /// Whether the stage has effects on another system, which even a trial restore would repeat.
+    fn acts_outside(&self) -> bool {
+        false
+    }
+
+    /// Returns how many files, connections and pipes the stage keeps open while its pipeline is idle.
+    fn idle_files(&self) -> usize {
+        0
+    }
+
+    /// Returns the URL that alerts name if the stage is slow, without its secrets.
+    fn masked_url(&self) -> Option<String> {
+        None
+    }
+
+    /// Returns the stage's own filters, which select the events that it acts on.
+    fn selectors(&self) -> Option<[&'a Option<String>; 2]> {
+        None
+    }
 }
 
 /// Returns the kind of a stage. This is the only match on [`StageDefinition`].
-fn kind(stage: &StageDefinition) -> Box<dyn Kind<'_> + '_> {
+pub(crate) fn kind(stage: &StageDefinition) -> Box<dyn Kind<'_> + '_> {
     // The lint fails if this match omits a variant.
     #[deny(clippy::wildcard_enum_match_arm)]
     match stage {
@@ -139,13 +159,8 @@ impl Context<'_> {
 }
 
 /// Returns the kind of the stage called `name` in the flow. A stage without a definition is a custom stage.
-fn kind_of<'a>(definition: &'a Definition, name: &'a str) -> Box<dyn Kind<'a> + 'a> {
+pub(crate) fn kind_of<'a>(definition: &'a Definition, name: &'a str) -> Box<dyn Kind<'a> + 'a> {
     definition.stages.get(name).map_or_else(|| Box::new(custom::Custom(name)) as _, kind)
-}
-
-/// Returns the name of a stage's kind, such as `filter`.
-pub(crate) fn kind_name(definition: &Definition, name: &str) -> &'static str {
-    kind_of(definition, name).name()
 }
 
 /// Returns the errors in the stages of a definition, and its compiled filters and maps by name.

@@ -35,6 +35,10 @@ impl<'a> Kind<'a> for &'a RouteStage {
         "route"
     }
 
+    fn selectors(&self) -> Option<[&'a Option<String>; 2]> {
+        Some([&self.when, &self.by])
+    }
+
     fn check(&self, check: &mut Check<'_>) {
         if let Some(when) = &self.when {
             check.compile_jq("/when", when, AS_FILTER);

@@ -37,6 +37,15 @@ impl<'a> Kind<'a> for &'a ExecStage {
         "exec"
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
+    /// The pipes to the program.
+    fn idle_files(&self) -> usize {
+        3
+    }
+
     fn check(&self, check: &mut Check<'_>) {
         if let Some(permissions) = check.permissions()
             && !permissions.programs.contains_key(&self.program)

@@ -37,6 +37,10 @@ impl<'a> Kind<'a> for &'a FileStage {
         "file"
     }
 
+    fn idle_files(&self) -> usize {
+        1
+    }
+
     fn check(&self, check: &mut Check<'_>) {
         if let Some(directory) = &self.directory
             && let Some(permissions) = check.permissions()

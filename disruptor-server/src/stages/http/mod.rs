@@ -40,6 +40,18 @@ impl<'a> Kind<'a> for &'a HttpStage {
         "http"
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
+    fn idle_files(&self) -> usize {
+        1
+    }
+
+    fn masked_url(&self) -> Option<String> {
+        Some(disruptor_api::masked_url(&self.url))
+    }
+
     fn check(&self, check: &mut Check<'_>) {
         match self.url.parse::<Uri>().map_err(|error| error.to_string()).and_then(|url| Origin::of(&url)) {
             Ok(_) if self.url.ends_with("/***") => {

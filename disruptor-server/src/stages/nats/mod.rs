@@ -129,6 +129,14 @@ impl<'a> Kind<'a> for &'a NatsStage {
         "nats"
     }
 
+    fn acts_outside(&self) -> bool {
+        true
+    }
+
+    fn idle_files(&self) -> usize {
+        1
+    }
+
     fn check(&self, check: &mut Check<'_>) {
         match parse_address(&self.url) {
             Ok(address) => check.reject_forbidden_host(&address.origin),
