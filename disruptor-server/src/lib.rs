@@ -42,6 +42,7 @@ mod services;
 mod settings;
 mod signals;
 mod stages;
+mod status;
 mod tickets;
 mod tls;
 mod traces;

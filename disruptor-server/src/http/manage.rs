@@ -27,9 +27,9 @@ use super::ownership::{refuse_deletion_if_service_runs, refuse_start_or_stop_of_
 use super::problem::{ApiError, Result, json, json_with_status};
 use crate::app::App;
 use crate::auth::Role;
-use crate::observe::closed_status;
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Created, Hosted};
+use crate::status::closed_status;
 
 /// How long a request waits for stages to finish their current events.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -221,7 +221,8 @@ pub(super) async fn list(State(app): State<Shared>, access: Access) -> Response 
             by_name.insert(name.clone(), hosted.pipeline.report());
         }
     }
-    let mut list: Vec<_> = by_name.into_values().map(|status| outages.mark_if_unavailable(status)).collect();
+    let mut list: Vec<_> = by_name.into_values().collect();
+    list.iter_mut().for_each(|status| outages.mark_if_unavailable(status));
     if let Some(cluster) = app.cluster.clone().filter(|it| !it.elsewhere.names().is_empty()) {
         let mut elsewhere = blocking(move || cluster.statuses_elsewhere()).await.unwrap_or_default();
         elsewhere.retain(|name, _| access.allows(&app, name) && list.iter().all(|own| own.name != *name));
@@ -253,7 +254,7 @@ pub(super) async fn get(
     if access.role() != Role::Admin {
         disruptor_api::mask_urls(&mut details.definition);
     }
-    details.status = app.outages().mark_if_unavailable(details.status);
+    app.outages().mark_if_unavailable(&mut details.status);
     Ok(json(&details))
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use disruptor_api::{PipelineState, PipelineStatus, SourceKind, StageCounts, StageStatus, build};
+use disruptor_api::{SourceKind, StageCounts, StageStatus, build};
 use disruptor_engine::config::{ConfigError, Problem};
 use disruptor_engine::health::Reading;
 use disruptor_engine::supervise::Counts;
@@ -12,6 +12,7 @@ use disruptor_engine::{AgentState, AgentStatus, Control, ControlError, Engine, M
 use disruptor_runtime::{Monitor, StageRow, StageSnapshot, StateSnapshot};
 
 use super::source::{Sample, Source, StageSample};
+use crate::status::{Facts, Origin};
 
 /// The default name of the first unnamed engine. Later unnamed engines get the suffixes `-2`, `-3` and so on.
 const ENGINE_NAME: &str = "agents";
@@ -132,10 +133,11 @@ impl<M: MessageType> Source for Engine<M> {
         let has_stopped_cleanly = |(agent, reading, _): &(AgentStatus, Reading, _)| {
             agent.state == AgentState::Stopped && !reading.is_halted
         };
-        let has_ended = !agents.is_empty() && agents.iter().all(has_stopped_cleanly);
+        let is_stopped = !agents.is_empty() && agents.iter().all(has_stopped_cleanly);
         let problem = self.stream().and_then(|stream| stream.unavailable());
         let events = self.published().unsigned_abs();
-        sample.status = pipeline_status(name, SourceKind::Agents, events, problem, has_ended);
+        let origin = Origin::Embedded(SourceKind::Agents);
+        sample.status = Facts { name: name.to_owned(), events, problem, is_stopped, origin }.into_status();
         sample.limits = self.alert_limits();
         // The metrics show the counts by outcome only for a durable engine.
         sample.has_counts = self.stream().is_some();
@@ -167,9 +169,11 @@ impl Source for Monitor {
         let snapshot = self.snapshot();
         let topology_rows = self.topology().stages;
         let problem = snapshot.failure.as_ref().map(ToString::to_string);
-        let has_ended = snapshot.state == StateSnapshot::Ended;
+        let is_stopped = snapshot.state == StateSnapshot::Ended;
         let events = snapshot.published.unsigned_abs();
-        let mut sample = Sample::new(pipeline_status(name, SourceKind::Monitor, events, problem, has_ended));
+        let origin = Origin::Embedded(SourceKind::Monitor);
+        let mut sample =
+            Sample::new(Facts { name: name.to_owned(), events, problem, is_stopped, origin }.into_status());
         for stage in &snapshot.stages {
             let after = upstream_names(topology_rows, &stage.stage);
             let reading = stage_reading(stage, &after, &snapshot.stages);
@@ -215,21 +219,6 @@ fn stage_reading(stage: &StageSnapshot, after: &[String], all: &[StageSnapshot])
         is_paused: stage.ended,
         ..Reading::default()
     }
-}
-
-fn pipeline_status(
-    name: &str,
-    source: SourceKind,
-    events: u64,
-    problem: Option<String>,
-    ended: bool,
-) -> PipelineStatus {
-    let state = match problem {
-        Some(_) => PipelineState::Unavailable,
-        None if ended => PipelineState::Stopped,
-        None => PipelineState::Running,
-    };
-    build!(PipelineStatus { name: name.to_owned(), source, state, events, problem })
 }
 
 fn stage_status(name: &str, kind: &str, after: Vec<String>, reading: &Reading) -> StageStatus {

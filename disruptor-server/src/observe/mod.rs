@@ -42,6 +42,7 @@ use crate::cluster::Cluster;
 use crate::letters::OpenLetters;
 use crate::pipelines::Pipelines;
 use crate::services::outputs_name;
+use crate::status::closed_status;
 use crate::util::lock;
 use alerts::{Alerts, Observed};
 use disk::DiskUse;
@@ -180,7 +181,7 @@ impl Observer {
             }
         }
         for sample in &mut samples {
-            sample.status = outages.mark_if_unavailable(std::mem::take(&mut sample.status));
+            outages.mark_if_unavailable(&mut sample.status);
         }
         samples
     }
@@ -301,13 +302,6 @@ impl Observer {
     fn last_alerts(&self) -> Vec<Alert> {
         lock(&self.last_alerts).clone()
     }
-}
-
-/// Returns a placeholder status for a pipeline that isn't open.
-pub(crate) fn closed_status(name: String) -> PipelineStatus {
-    // A closed pipeline may be healthy: a replica also closes during a normal change of leader. If the
-    // pipeline has an outage, `Outages::mark_if_unavailable` replaces `Running` later.
-    build!(PipelineStatus { name, state: PipelineState::Running })
 }
 
 /// Returns the cluster's problems, and the `standbys`: the pipelines that this server doesn't lead.

@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use disruptor_api::{PipelineState, PipelineStatus, build};
+use disruptor_api::PipelineStatus;
 use disruptor_cluster::replication::Status;
 use disruptor_engine::replica::Mirror;
 
 use crate::cluster::Cluster;
 use crate::pipelines::Pipelines;
+use crate::status::mark_unavailable;
 use crate::util::lock;
 
 /// How long a replicated pipeline may be without a leader before that counts as an outage. Without a grace
@@ -43,13 +44,10 @@ pub(crate) struct Outages(pub(crate) BTreeMap<String, Outage>);
 
 impl Outages {
     /// Adds the outage information, which only the server has, to a pipeline's status.
-    pub(crate) fn mark_if_unavailable(&self, status: PipelineStatus) -> PipelineStatus {
-        let Some(outage) = self.0.get(&status.name) else { return status };
-        build!(PipelineStatus {
-            state: PipelineState::Unavailable,
-            problem: Some(outage.reason.clone()),
-            ..status
-        })
+    pub(crate) fn mark_if_unavailable(&self, status: &mut PipelineStatus) {
+        if let Some(outage) = self.0.get(&status.name) {
+            mark_unavailable(status, outage.reason.clone());
+        }
     }
 }
 

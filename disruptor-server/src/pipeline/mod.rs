@@ -46,7 +46,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_api::{self as api, Topology, build};
+use disruptor_api::{self as api, Topology};
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
@@ -83,6 +83,7 @@ pub use crate::stages::reader::Reader;
 use crate::stages::view::{Passage, View};
 pub use crate::stages::{Allowed, Stage, Verdict, replayed};
 pub(crate) use crate::stages::{Delivery, Relay, check_together, targets};
+use crate::status::{Facts, Origin};
 
 /// The file in a pipeline's directory that has its definition.
 pub(crate) const DEFINITION: &str = "pipeline.json";
@@ -400,27 +401,21 @@ impl Pipeline {
     /// Returns the state of the pipeline and of each stage.
     #[must_use]
     pub fn report(&self) -> api::PipelineStatus {
-        let unavailable = self.stream.unavailable();
-        let state = match &unavailable {
-            Some(_) => api::PipelineState::Unavailable,
-            None if self.is_stopped() => api::PipelineState::Stopped,
-            None => api::PipelineState::Running,
-        };
-        let mut status = build!(api::PipelineStatus {
+        let problem = self.stream.unavailable();
+        let facts = Facts {
             name: self.definition.name.clone(),
-            state,
+            is_stopped: problem.is_none() && self.is_stopped(),
+            problem,
             events: self.stream.committed().unsigned_abs(),
-            stages: self.stages.status(&self.stream),
-            inputs: self.inputs.status(),
-            groups: groups::statuses(&self.stream),
-            problem: unavailable,
-            // A service has two pipelines, its log and its outputs. Both name it in `definition.service`.
-            outputs_of: if services::is_log(&self.definition) {
-                None
-            } else {
-                self.definition.service.clone()
+            origin: Origin::Served {
+                stages: self.stages.status(&self.stream),
+                inputs: self.inputs.status(),
+                groups: groups::statuses(&self.stream),
+                // A service has two pipelines, its log and its outputs. Both name it in `definition.service`.
+                outputs_of: self.definition.service.clone().filter(|_| !services::is_log(&self.definition)),
             },
-        });
+        };
+        let mut status = facts.into_status();
         // If this is a service's log, the service adds its stages, and may mark the pipeline as unavailable.
         if let Some(service) = self.service() {
             service.add_to_status(&mut status, &self.stream);

@@ -1,9 +1,8 @@
 //! A service's status, stages and topology, as the API shows them.
 
 use disruptor_api::{
-    PipelineState, PipelineStatus, Recovery, ServiceBuild, ServiceChannel, ServiceEffect, ServiceFailure,
-    ServicePhase, ServiceSnapshot, ServiceStatus, ServiceWarning, StageStatus, Topology, TopologyStage,
-    build,
+    PipelineStatus, Recovery, ServiceBuild, ServiceChannel, ServiceEffect, ServiceFailure, ServicePhase,
+    ServiceSnapshot, ServiceStatus, ServiceWarning, StageStatus, Topology, TopologyStage, build,
 };
 use disruptor_engine::Stream;
 use disruptor_runtime::{Sequence, StageSnapshot};
@@ -56,8 +55,8 @@ impl ServiceHost {
             self.log_failure_if_new(&api_status);
         }
         if let Some(reason) = self.outage_in(&api_status) {
-            pipeline.state = PipelineState::Unavailable;
-            pipeline.problem.get_or_insert(reason);
+            let reason = pipeline.problem.take().unwrap_or(reason);
+            crate::status::mark_unavailable(pipeline, reason);
         }
         pipeline.stages.extend(self.describe_stages(&status, log));
         pipeline.service = Some(api_status);
