@@ -8,7 +8,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use disruptor_engine::Receipt;
+use disruptor_engine::{Position, Receipt};
 use disruptor_journal::Sequence;
 use disruptor_pipeline::HandlerResult;
 
@@ -191,6 +191,10 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
+    pub(crate) fn effect_positions(&self) -> impl Iterator<Item = &Position> {
+        self.effects.iter().filter_map(|effect| effect.stored_position.as_ref())
+    }
+
     pub(crate) fn new<D: Declaration>(
         effects: Arc<[EffectPort]>,
         sessions: Sessions,

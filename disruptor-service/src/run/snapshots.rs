@@ -435,7 +435,7 @@ impl<D: Declaration> SnapshotWriter<D> {
     ) -> Result<SnapshotStatus, Failure> {
         // Store the effects' positions first. Then the effects aren't repeated, even if a recovery has to use
         // an older snapshot than this one.
-        self.store_effect_positions()?;
+        self.handle.ports.effect_positions().try_for_each(|it| it.store()).map_err(Failure::storage)?;
         self.forget_removed_calls(&mut snapshot)?;
         self.add_samples(&mut snapshot)?;
         let next = snapshot.cursor.next;
@@ -447,14 +447,6 @@ impl<D: Declaration> SnapshotWriter<D> {
             drop(self.shared.gate.append(Entry::SnapshotHash(hash)));
         }
         Ok(SnapshotStatus { next, time: time(snapshot.cursor.time), bytes: bytes.len(), pause })
-    }
-
-    fn store_effect_positions(&self) -> Result<(), Failure> {
-        let effects = &self.handle.ports.effects;
-        for position in effects.iter().filter_map(|effect| effect.stored_position.as_ref()) {
-            position.store().map_err(Failure::storage)?;
-        }
-        Ok(())
     }
 
     /// Makes sure that the snapshot keeps neither the reply nor the input of a call that retention by age has

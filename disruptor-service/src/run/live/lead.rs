@@ -151,7 +151,13 @@ impl<D: Declaration> Run<D> {
             self.handle.send_marker();
         }
         self.last_checkpoint = Mark::now(calls_and_ticks);
-        self.store_effect_positions()
+        // Positions only grow, so their sum changes whenever one of them does.
+        let sum = ports.effect_positions().map(|position| position.get()).sum();
+        if sum != self.stored_position_sum {
+            ports.effect_positions().try_for_each(|position| position.store()).map_err(Failure::storage)?;
+            self.stored_position_sum = sum;
+        }
+        Ok(())
     }
 
     /// Erases the reasons of the skips whose entries a retention by age has removed. A reason may quote its
@@ -170,21 +176,6 @@ impl<D: Declaration> Run<D> {
             erase(&mut decisions.skips);
             decisions.save(&self.log)?;
             self.shared.update(|current| erase(&mut current.status.skips));
-        }
-        Ok(())
-    }
-
-    /// Stores the positions of all effects, if any of them has moved since the last time.
-    fn store_effect_positions(&mut self) -> Result<(), Failure> {
-        let positions =
-            || self.handle.ports.effects.iter().filter_map(|effect| effect.stored_position.as_ref());
-        // Positions only grow, so their sum changes whenever one of them does.
-        let sum = positions().map(|position| position.get()).sum();
-        if sum != self.stored_position_sum {
-            for position in positions() {
-                position.store().map_err(Failure::storage)?;
-            }
-            self.stored_position_sum = sum;
         }
         Ok(())
     }

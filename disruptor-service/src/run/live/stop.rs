@@ -182,7 +182,10 @@ impl<D: Declaration> Run<D> {
         threads.stop(&handle, DRAIN_TIMEOUT);
 
         write_last_follow_ups(&mut own_calls, &Leading::new(&shared, &handle, &log), ports);
-        store_effect_positions(ports);
+        if ports.signals.leads.get() {
+            // If a position can't be stored, the next run repeats the effect for the last calls.
+            ports.effect_positions().for_each(|position| drop(position.store()));
+        }
 
         let error = ports.error();
         if error.is_some() && ports.is_live.get() && log.has_quorum() {
@@ -208,16 +211,6 @@ impl<D: Declaration> Run<D> {
 /// Whether the stages and all effects have handled the entries below `end`.
 fn is_all_handled<R>(gate: &Gate<R>, ports: &Ports, end: Sequence) -> bool {
     gate.processed() >= end && ports.effects.iter().all(|effect| effect.position() >= end)
-}
-
-fn store_effect_positions(ports: &Ports) {
-    if !ports.signals.leads.get() {
-        return;
-    }
-    for position in ports.effects.iter().filter_map(|effect| effect.stored_position.as_ref()) {
-        // If a position can't be stored, the next run repeats the effect for the last calls.
-        drop(position.store());
-    }
 }
 
 /// Logs the remaining follow-up calls, and waits up to `FOLLOW_UP_TIMEOUT` for their commit.
