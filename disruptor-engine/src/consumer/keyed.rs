@@ -117,7 +117,8 @@ impl Consumer {
 
     #[inline]
     fn has_next_in_memory(&self) -> bool {
-        self.batch.get(self.next).is_some() || (self.is_live && self.core.window.find(self.next).is_some())
+        self.batch.get(self.next).is_some()
+            || (self.is_live && self.core.batch_cache.find(self.next).is_some())
     }
 
     /// Asks the index which events in `self.next..limit` may have the key, and stores them in `filter.hits`.

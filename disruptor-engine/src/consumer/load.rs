@@ -38,10 +38,10 @@ impl Consumer {
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
-        // Search `unwritten` before `window`, so that a batch isn't missed if it moves to the journal
+        // Search `unwritten` before `batch_cache`, so that a batch isn't missed if it moves to the journal
         // meanwhile.
         let unwritten = self.core.unwritten.as_ref().and_then(|unwritten| unwritten.find(sequence));
-        if let Some(batch) = unwritten.or_else(|| self.core.window.find(sequence)) {
+        if let Some(batch) = unwritten.or_else(|| self.core.batch_cache.find(sequence)) {
             self.batch = batch;
             self.file_reader = None;
             return Ok(());

@@ -17,9 +17,9 @@ impl Consumer {
     /// Returns the size of this consumer's buffers. A batch that the stream still caches isn't included.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        // The window is the stream's cache of recent batches. It accounts for their memory itself.
-        let in_window = self.core.window.find(self.batch.first());
-        let is_cached = in_window.is_some_and(|cached| Arc::ptr_eq(&cached, &self.batch));
+        // The stream's cache of recent batches accounts for their memory itself.
+        let in_cache = self.core.batch_cache.find(self.batch.first());
+        let is_cached = in_cache.is_some_and(|cached| Arc::ptr_eq(&cached, &self.batch));
         let batch = if is_cached { 0 } else { self.batch.held_bytes() };
         let key_filter = self.key_filter.as_ref().map_or(0, |filter| filter.held_bytes());
         let file_reader = self.file_reader.as_ref().map_or(0, Follow::held_bytes);

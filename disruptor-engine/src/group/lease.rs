@@ -1,15 +1,15 @@
 //! The number that identifies a pull.
 //!
 //! A lease has 53 bits, which JavaScript reads exactly. The upper 24 are the id of its
-//! [run](super::stored::Run). The rest is either a counter, or the range of events that the pull delivered.
-//! If a crash makes the group forget a delivery, such a range lease still proves which events the worker has
-//! got. So its pull needn't wait for the disk.
+//! [term](super::stored::LeaseTerm). The rest is either a counter, or the range of events that the pull
+//! delivered. If a crash makes the group forget a delivery, such a range lease still proves which events the
+//! worker has got. So its pull needn't wait for the disk.
 
 use std::ops::Range;
 
 use disruptor_runtime::Sequence;
 
-pub(super) const RUN_BITS: u32 = 24;
+pub(super) const TERM_BITS: u32 = 24;
 
 /// A range is stored as the low bits of its first sequence, and its length minus one.
 const FIRST_BITS: u32 = 20;
@@ -17,18 +17,18 @@ const LENGTH_BITS: u32 = 8;
 
 /// Marks a range lease. Counters stay below this value.
 const IS_RANGE: u64 = 1 << (FIRST_BITS + LENGTH_BITS);
-const RUN_SHIFT: u32 = FIRST_BITS + LENGTH_BITS + 1;
+const TERM_SHIFT: u32 = FIRST_BITS + LENGTH_BITS + 1;
 
-const _: () = assert!(RUN_BITS + RUN_SHIFT == f64::MANTISSA_DIGITS);
+const _: () = assert!(TERM_BITS + TERM_SHIFT == f64::MANTISSA_DIGITS);
 
-pub(super) fn counted(run: u64, counter: u64) -> u64 {
+pub(super) fn counted(term: u64, counter: u64) -> u64 {
     // The bit `IS_RANGE` marks the leases from `of_range`. The counter wraps around, so it never sets that
     // bit.
-    run << RUN_SHIFT | (counter % IS_RANGE)
+    term << TERM_SHIFT | (counter % IS_RANGE)
 }
 
 /// Returns `None` if the range is empty or has more than 256 events.
-pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
+pub(super) fn of_range(term: u64, events: Range<Sequence>) -> Option<u64> {
     const MAX_EVENTS: Sequence = 1 << LENGTH_BITS;
     let count = events.end - events.start;
     if !(1..=MAX_EVENTS).contains(&count) {
@@ -37,11 +37,11 @@ pub(super) fn of_range(run: u64, events: Range<Sequence>) -> Option<u64> {
     let last_offset = (count - 1).cast_unsigned();
     // Only the low bits of the first sequence fit into a lease.
     let first = events.start.cast_unsigned() % (1 << FIRST_BITS);
-    Some(run << RUN_SHIFT | IS_RANGE | first << LENGTH_BITS | last_offset)
+    Some(term << TERM_SHIFT | IS_RANGE | first << LENGTH_BITS | last_offset)
 }
 
-pub(super) fn run_of(lease: u64) -> u64 {
-    lease >> RUN_SHIFT
+pub(super) fn term_of(lease: u64) -> u64 {
+    lease >> TERM_SHIFT
 }
 
 /// Whether the number `lease` encodes a range of events that includes `sequence`.
@@ -65,7 +65,7 @@ mod tests {
         for events in [0..1, 7..263, (3 << FIRST_BITS) - 2..(3 << FIRST_BITS) + 2] {
             let lease = of_range(9, events.clone()).expect("short enough");
             let near = events.start - 20_000..events.end + 20_000;
-            assert!(run_of(lease) == 9 && near.filter(|it| covers(lease, *it)).eq(events));
+            assert!(term_of(lease) == 9 && near.filter(|it| covers(lease, *it)).eq(events));
         }
         assert_eq!((of_range(9, 0..257), covers(counted(9, IS_RANGE), 0)), (None, false));
     }

@@ -34,7 +34,7 @@ pub use handle::{Group, PullChoice, Pulled};
 pub use options::{GroupCounts, GroupError, GroupInfo, GroupOptions};
 use shared::Shared;
 use state::GroupState;
-use stored::{Head, Run};
+use stored::{Head, LeaseTerm};
 
 use crate::dead::DeadLetters;
 use crate::lock::lock;
@@ -160,7 +160,7 @@ fn load(
     let Some(mut state) = read_state(core, &named, name, roll_back_to)? else { return Ok(None) };
     if let Some(end) = roll_back_to {
         // New events will reuse the sequences from `end` on, and the earlier leases must not count for them.
-        state.seal_inherited_run(end);
+        state.seal_inherited_term(end);
     }
     let shared = Arc::new(Shared::new(core, named, name, state));
     loaded.insert(consumer, Arc::clone(&shared) as _);
@@ -190,7 +190,7 @@ fn read_state(
     let mut state = GroupState::new(core, name, head, open_events);
     // The files don't list all earlier leases, so continuing their numbering could repeat a lease. This flag
     // makes `new_lease` start a new numbering.
-    state.is_run_inherited = true;
+    state.is_term_inherited = true;
     Ok(Some(state))
 }
 
@@ -222,8 +222,8 @@ fn add_new(
     // An earlier group with this name may have left dead letters. If the new group fails on the same event,
     // its equal letter would be dropped as a duplicate. With `is_rerun`, each letter's reason gets a prefix
     // that makes the letter differ.
-    let run = Run { id: 0, is_rerun: has_dead_letters(core, name)? }.with_new_id();
-    let head = Head { options: options.clone(), frontier, run, ..Head::default() };
+    let term = LeaseTerm { id: 0, is_rerun: has_dead_letters(core, name)? }.with_new_id();
+    let head = Head { options: options.clone(), frontier, term, ..Head::default() };
     let consumer = format!("{GROUP_PREFIX}{name}");
     let mut state = GroupState::new(core, name, head, Vec::new());
     state.mark_unsaved();

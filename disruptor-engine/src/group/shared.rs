@@ -148,10 +148,10 @@ struct StoredPosition {
     checked_at: Instant,
 }
 
-/// How far a saved state has read, and in which run.
+/// How far a saved state has read, and in which term.
 #[derive(Clone, Copy, Debug)]
 struct SavedFrontier {
-    run: u64,
+    term: u64,
     frontier: Sequence,
 }
 
@@ -162,7 +162,7 @@ impl SavedFrontier {
         if state.options.after.is_some() {
             return None;
         }
-        Some(Self { run: state.run.id, frontier: state.dispatcher.frontier })
+        Some(Self { term: state.term.id, frontier: state.dispatcher.frontier })
     }
 }
 
@@ -415,14 +415,14 @@ impl Shared {
         let confirmed = lock(&self.saving).last_confirmed?;
         let events = range_if_new_without_keys(offers)?;
         // A crash may set the group back to `confirmed`, which must then accept the new lease. It does so
-        // only if the lease is from the same run, and the events are near its frontier.
-        let is_same_run = lease::run_of(old_lease) == confirmed.run;
+        // only if the lease is from the same term, and the events are near its frontier.
+        let is_same_term = lease::term_of(old_lease) == confirmed.term;
         let is_near = events.end <= confirmed.frontier + MAX_UNSAVED_EVENTS;
-        if !is_same_run || !is_near {
+        if !is_same_term || !is_near {
             return None;
         }
         // This fails if the range is too long for a lease.
-        let range_lease = lease::of_range(confirmed.run, events.clone())?;
+        let range_lease = lease::of_range(confirmed.term, events.clone())?;
         let mut state = lock(&self.state);
         state.dispatcher.replace_lease(events, old_lease, range_lease);
         state.mark_unsaved();

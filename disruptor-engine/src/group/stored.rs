@@ -15,7 +15,7 @@ use super::{GroupCounts, GroupOptions, lease};
 const FORMAT: u64 = 1;
 
 /// The kinds of extensions. An extension is stored as an empty range of events.
-const SEALED_RUN: u64 = 1;
+const SEALED_TERM: u64 = 1;
 const RETRY: u64 = 2;
 
 /// The stored codes of an event's phases.
@@ -24,32 +24,32 @@ const DELAYED: u64 = 1;
 const LEASED: u64 = 2;
 const LEASED_AND_ACKED: u64 = 3;
 
-/// The leases of older runs are ignored, so their events are delivered again.
-const MAX_SEALED_RUNS: usize = 16;
+/// The leases of older terms are ignored, so their events are delivered again.
+const MAX_SEALED_TERMS: usize = 16;
 
-/// A period in which a group hands out leases. Within a run, a sequence always names the same event (see
-/// [history](crate::history)). A run ends when the group is rewound or removed, when the stream is closed,
+/// A period in which a group hands out leases. Within a term, a sequence always names the same event (see
+/// [history](crate::history)). A term ends when the group is rewound or removed, when the stream is closed,
 /// and when its leader changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Run {
-    /// A random number, which is part of every lease. The run's events may have the same sequences as the
-    /// events of an earlier run, so the leases of other runs must not count.
+pub(super) struct LeaseTerm {
+    /// A random number, which is part of every lease. The term's events may have the same sequences as the
+    /// events of an earlier term, so the leases of other terms must not count.
     pub(super) id: u64,
-    /// Whether an earlier run may have made dead letters under the group's name.
+    /// Whether an earlier term may have made dead letters under the group's name.
     pub(super) is_rerun: bool,
 }
 
-impl Run {
+impl LeaseTerm {
     pub(super) fn with_new_id(self) -> Self {
-        Self { id: fastrand::u64(1..1 << lease::RUN_BITS), ..self }
+        Self { id: fastrand::u64(1..1 << lease::TERM_BITS), ..self }
     }
 }
 
-/// A run that has ended.
+/// A term that has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct SealedRun {
+pub(super) struct SealedTerm {
     pub(super) id: u64,
-    /// From this sequence on, the run may have delivered other events than the stream has now.
+    /// From this sequence on, the term may have delivered other events than the stream has now.
     pub(super) end: Sequence,
 }
 
@@ -58,23 +58,23 @@ pub(super) struct SealedRun {
 pub(super) struct Head {
     pub(super) options: GroupOptions,
     pub(super) counts: GroupCounts,
-    pub(super) run: Run,
-    /// The runs whose leases still count, the oldest first.
-    pub(super) sealed_runs: Vec<SealedRun>,
+    pub(super) term: LeaseTerm,
+    /// The terms whose leases still count, the oldest first.
+    pub(super) sealed_terms: Vec<SealedTerm>,
     pub(super) frontier: Sequence,
 }
 
-/// Adds `run` to `sealed_runs`. Afterwards, their leases count only for events below `end`.
-pub(super) fn seal(sealed_runs: &mut Vec<SealedRun>, run: Run, end: Sequence) {
-    let is_sealed = sealed_runs.iter().any(|sealed| sealed.id == run.id);
+/// Adds `term` to `sealed_terms`. Afterwards, their leases count only for events below `end`.
+pub(super) fn seal(sealed_terms: &mut Vec<SealedTerm>, term: LeaseTerm, end: Sequence) {
+    let is_sealed = sealed_terms.iter().any(|sealed| sealed.id == term.id);
     if !is_sealed {
-        // Make room by dropping the oldest runs. Their leases then no longer count.
-        let count_with_new_run = sealed_runs.len() + 1;
-        let surplus = count_with_new_run.saturating_sub(MAX_SEALED_RUNS);
-        sealed_runs.drain(..surplus);
-        sealed_runs.push(SealedRun { id: run.id, end });
+        // Make room by dropping the oldest terms. Their leases then no longer count.
+        let count_with_new_term = sealed_terms.len() + 1;
+        let surplus = count_with_new_term.saturating_sub(MAX_SEALED_TERMS);
+        sealed_terms.drain(..surplus);
+        sealed_terms.push(SealedTerm { id: term.id, end });
     }
-    for sealed in sealed_runs {
+    for sealed in sealed_terms {
         sealed.end = sealed.end.min(end);
     }
 }
@@ -89,8 +89,8 @@ pub(super) fn encode(
 ) -> Vec<u8> {
     let mut encoder = Encoder { bytes: Vec::with_capacity(256), now, ..Encoder::default() };
     put_head(&mut encoder.bytes, head, time);
-    for SealedRun { id, end } in &head.sealed_runs {
-        encoder.put_extension(SEALED_RUN, [*id, end.unsigned_abs()]);
+    for SealedTerm { id, end } in &head.sealed_terms {
+        encoder.put_extension(SEALED_TERM, [*id, end.unsigned_abs()]);
     }
     for (events, state) in ranges(open) {
         encoder.put_range(events, state);
@@ -191,7 +191,7 @@ impl Encoder {
     }
 }
 
-/// Appends the format, the time of the save, and the head without its sealed runs.
+/// Appends the format, the time of the save, and the head without its sealed terms.
 fn put_head(bytes: &mut Vec<u8>, head: &Head, time: SystemTime) {
     let Head { options, counts, .. } = head;
     let after = options.after.as_deref().unwrap_or_default();
@@ -199,7 +199,7 @@ fn put_head(bytes: &mut Vec<u8>, head: &Head, time: SystemTime) {
     put(bytes, [options.attempts.into(), options.max_pending.into(), after.len() as u64]);
     bytes.extend(after.as_bytes());
     put(bytes, [counts.acknowledged, counts.redeliveries, counts.dead, counts.filtered]);
-    put(bytes, [counts.skipped, counts.expired, head.run.id, head.run.is_rerun.into()]);
+    put(bytes, [counts.skipped, counts.expired, head.term.id, head.term.is_rerun.into()]);
     put(bytes, [head.frontier.unsigned_abs()]);
 }
 
@@ -240,7 +240,7 @@ pub(super) fn decode(
                 let kept = events.start..events.end.min(end);
                 open.extend(kept.map(|sequence| (sequence, state)));
             }
-            Part::SealedRun(run) => head.sealed_runs.push(run),
+            Part::SealedTerm(term) => head.sealed_terms.push(term),
             Part::OtherExtension => {}
         }
     }
@@ -252,7 +252,7 @@ pub(super) fn decode(
 enum Part {
     /// Consecutive open events with equal states.
     Events(Range<Sequence>, State),
-    SealedRun(SealedRun),
+    SealedTerm(SealedTerm),
     /// An extension that is unknown, or that only the `Decoder` needs.
     OtherExtension,
 }
@@ -299,9 +299,9 @@ impl Decoder<'_> {
         // indexes.
         self.states.push(State::default());
         match kind {
-            SEALED_RUN => {
+            SEALED_TERM => {
                 let end = Sequence::try_from(second_value).ok()?;
-                Some(Part::SealedRun(SealedRun { id: first_value, end }))
+                Some(Part::SealedTerm(SealedTerm { id: first_value, end }))
             }
             RETRY => {
                 // The events of the next new state are retries of this dead letter.
@@ -342,10 +342,10 @@ fn take_head(rest: &mut &[u8]) -> Option<(Head, u64)> {
         after: if upstream_name.is_empty() { None } else { Some(upstream_name.to_owned()) },
     };
     let [acknowledged, redeliveries, dead, filtered, skipped, expired, id, is_rerun, frontier] = take(rest)?;
-    let run = Run { id, is_rerun: is_rerun == 1 };
+    let term = LeaseTerm { id, is_rerun: is_rerun == 1 };
     let counts = GroupCounts { acknowledged, redeliveries, dead, filtered, skipped, expired };
     let frontier = Sequence::try_from(frontier).ok()?;
-    Some((Head { options, counts, run, sealed_runs: Vec::new(), frontier }, saved_at))
+    Some((Head { options, counts, term, sealed_terms: Vec::new(), frontier }, saved_at))
 }
 
 /// Reads the state of an event, which `state_fields` has stored. `elapsed` is the time since the save.
@@ -439,11 +439,11 @@ pub(super) fn rolled_back(bytes: &[u8], saved_end: Sequence, end: Sequence) -> O
     let time = SystemTime::now();
     // Decoding drops the events from this sequence on.
     let (mut head, open) = decode(bytes, saved_end.min(end), time)?;
-    let sealed_before = head.sealed_runs.clone();
+    let sealed_before = head.sealed_terms.clone();
     // New events will get the sequences from `end` on. The leases handed out so far must not count for them.
-    seal(&mut head.sealed_runs, head.run, end);
+    seal(&mut head.sealed_terms, head.term, end);
     let has_lost_events = saved_end > end;
-    let needs_change = has_lost_events || head.sealed_runs != sealed_before;
+    let needs_change = has_lost_events || head.sealed_terms != sealed_before;
     needs_change.then(|| reencode(&head, open.into_iter(), time))
 }
 
@@ -465,8 +465,8 @@ pub(crate) fn with_leases_ended(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> 
             Phase::Waiting
         };
     }
-    // A lease counts only if the id in it belongs to `run` or to one of `sealed_runs`. So forget those ids.
-    let head = Head { run: head.run.with_new_id(), sealed_runs: Vec::new(), ..head };
+    // A lease counts only if the id in it belongs to `term` or to one of `sealed_terms`. So forget those ids.
+    let head = Head { term: head.term.with_new_id(), sealed_terms: Vec::new(), ..head };
     Some(reencode(&head, open.into_iter(), time))
 }
 
@@ -513,11 +513,11 @@ mod tests {
 
     #[test]
     fn a_state_survives_with_the_time_that_its_leases_have_left_and_without_events_that_were_cut() {
-        let (options, sealed_runs) = (
+        let (options, sealed_terms) = (
             GroupOptions::default().after("check"),
-            vec![SealedRun { id: 8, end: 3 }, SealedRun { id: 9, end: 350 }],
+            vec![SealedTerm { id: 8, end: 3 }, SealedTerm { id: 9, end: 350 }],
         );
-        let head = Head { options, sealed_runs, frontier: 400, ..Head::default() };
+        let head = Head { options, sealed_terms, frontier: 400, ..Head::default() };
         let leased = |until| State {
             phase: Phase::Leased { lease: 1 << 50, until, is_acked_late: true },
             deliveries: 2,

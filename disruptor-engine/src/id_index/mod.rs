@@ -75,31 +75,31 @@ pub(crate) struct IdIndex {
     /// Whether the file `first` is written. Held while it is replaced.
     has_first_file: Mutex<bool>,
     /// A lookup holds this lock while it reads, so no file is removed under it.
-    runs: Mutex<Runs>,
+    live_files: Mutex<LiveFiles>,
 }
 
 #[derive(Debug)]
-struct Runs {
+struct LiveFiles {
     /// The oldest first.
-    list: Vec<Run>,
+    list: Vec<LiveFile>,
     reservation: Reservation,
 }
 
 /// A file that is in use.
 #[derive(Debug)]
-struct Run {
+struct LiveFile {
     file: Arc<IdFile>,
     filter: Filter,
     expires_at: Instant,
 }
 
-impl Runs {
-    /// Adds a run in place of those whose events it covers, and returns those.
-    fn insert(&mut self, run: Run) -> Vec<Run> {
-        let Range { start, end } = run.file.events;
+impl LiveFiles {
+    /// Adds a file in place of those whose events it covers, and returns those.
+    fn insert(&mut self, live: LiveFile) -> Vec<LiveFile> {
+        let Range { start, end } = live.file.events;
         let replaced = self.list.partition_point(|other| other.file.events.end <= start)
             ..self.list.partition_point(|other| other.file.events.end <= end);
-        let replaced = self.list.splice(replaced, [run]).collect();
+        let replaced = self.list.splice(replaced, [live]).collect();
         self.fit_into_memory();
         replaced
     }
@@ -107,12 +107,13 @@ impl Runs {
     /// Shrinks the filters until the budget has room for them. New ids then cost more reads.
     fn fit_into_memory(&mut self) {
         loop {
-            let bytes = self.list.iter().map(|run| run.filter.bytes() + run.file.held_bytes()).sum();
+            let bytes = self.list.iter().map(|live| live.filter.bytes() + live.file.held_bytes()).sum();
             if bytes <= MAX_FILTER_BYTES && self.reservation.try_resize(bytes) {
                 return;
             }
-            let room_per_record = |run: &&mut Run| (run.filter.bytes() << 8) / run.file.record_count.max(1);
-            match self.list.iter_mut().filter(|run| run.filter.can_halve()).max_by_key(room_per_record) {
+            let room_per_record =
+                |live: &&mut LiveFile| (live.filter.bytes() << 8) / live.file.record_count.max(1);
+            match self.list.iter_mut().filter(|live| live.filter.can_halve()).max_by_key(room_per_record) {
                 Some(roomiest) => roomiest.filter.halve(),
                 None => return self.reservation.resize(bytes),
             }
@@ -144,7 +145,7 @@ impl IdIndex {
             wants_save: Arc::default(),
             unsaved: Mutex::default(),
             has_first_file: Mutex::default(),
-            runs: Mutex::new(Runs { list: Vec::new(), reservation }),
+            live_files: Mutex::new(LiveFiles { list: Vec::new(), reservation }),
         };
         if index.is_on() {
             index.load(tail)?;
@@ -169,10 +170,10 @@ impl IdIndex {
         let first = stored.or(ranges.first().map(|events| events.start)).unwrap_or(next - self.id_window);
         let first = first.min(next).max(tail.first_sequence()?);
 
-        let (mut runs, mut end) = (lock(&self.runs), first);
+        let (mut live_files, mut end) = (lock(&self.live_files), first);
         for events in ranges {
             // The first file may begin earlier, with events that retention has removed.
-            let follows = events.start == end || runs.list.is_empty();
+            let follows = events.start == end || live_files.list.is_empty();
             if follows
                 && events.contains(&end)
                 && events.end <= next
@@ -182,17 +183,17 @@ impl IdIndex {
                 // If the clock was set back, the age is zero.
                 let age = Duration::from_nanos(nanos(SystemTime::now()).saturating_sub(file.time));
                 let expires_at = Instant::now() + self.id_time.saturating_sub(age);
-                runs.insert(Run { file: Arc::new(file), filter, expires_at });
+                live_files.insert(LiveFile { file: Arc::new(file), filter, expires_at });
             }
         }
-        if let Some(newest) = runs.list.iter().rfind(|run| run.file.record_count > 0)
+        if let Some(newest) = live_files.list.iter().rfind(|live| live.file.record_count > 0)
             && is_of_other_history(&newest.file, tail)
         {
-            (runs.list, end) = (Vec::new(), first);
-            runs.fit_into_memory();
+            (live_files.list, end) = (Vec::new(), first);
+            live_files.fit_into_memory();
         }
         for path in paths {
-            if path != first_file && runs.list.iter().all(|run| run.file.path != path) {
+            if path != first_file && live_files.list.iter().all(|live| live.file.path != path) {
                 let removed = fs::remove_file(&path).and_then(|()| files::sync_parent(&path));
                 // New events may get the sequences that such a file names, so it must not come back.
                 if IdFile::events_of(&path).is_some() {
@@ -234,13 +235,15 @@ impl IdIndex {
     pub(crate) fn may_have(&self, key: &str) -> bool {
         let hash = hash(key.as_bytes());
         // Each filter costs a cache miss. Without a branch between them, the misses overlap.
-        lock(&self.runs).list.iter().fold(false, |found, run| found | run.filter.may_have(hash))
+        lock(&self.live_files).list.iter().fold(false, |found, live| found | live.filter.may_have(hash))
     }
 
     /// Returns the sequences at which events with this id or idempotency key may begin, in ascending order.
     pub(crate) fn find(&self, key: &str) -> Result<Vec<Sequence>, Error> {
         let (hash, mut sequences) = (hash(key.as_bytes()), Vec::new());
-        for Run { file, .. } in lock(&self.runs).list.iter().filter(|run| run.filter.may_have(hash)) {
+        for LiveFile { file, .. } in
+            lock(&self.live_files).list.iter().filter(|live| live.filter.may_have(hash))
+        {
             let mut search = || {
                 let mut reader = file.read_from(hash)?;
                 while let Some(record) = reader.peek()?.filter(|record| record.hash == hash) {
@@ -274,7 +277,7 @@ impl IdIndex {
         if *has_file {
             return Ok(());
         }
-        let first = lock(&self.runs).list.first().map_or(self.end(), |run| run.file.events.start);
+        let first = lock(&self.live_files).list.first().map_or(self.end(), |live| live.file.events.start);
         self.store_first(&mut has_file, first)
     }
 
@@ -291,11 +294,11 @@ impl IdIndex {
         expires_at: Instant,
         durability: Durability,
         next_record: impl FnMut() -> io::Result<Record>,
-    ) -> Result<Run, Error> {
+    ) -> Result<LiveFile, Error> {
         self.create_directory()?;
         let mut filter = Filter::new(file.record_count, self.max_filter_bytes);
         file.write(&mut filter, durability, next_record).map_err(Error::io("write", &file.path))?;
-        Ok(Run { file: Arc::new(file), filter, expires_at })
+        Ok(LiveFile { file: Arc::new(file), filter, expires_at })
     }
 
     /// Writes a file for these events, whose ids are then remembered for the full time.
@@ -309,8 +312,8 @@ impl IdIndex {
         let file = IdFile::new(&self.directory, events, records.len(), nanos(SystemTime::now()));
         let mut records = records.into_iter();
         let next_record = || Ok(records.next().expect("they are counted"));
-        let run = self.write(file, Instant::now() + self.id_time, durability, next_record)?;
-        lock(&self.runs).insert(run);
+        let live = self.write(file, Instant::now() + self.id_time, durability, next_record)?;
+        lock(&self.live_files).insert(live);
         Ok(())
     }
 }
@@ -344,8 +347,9 @@ impl Appender<'_> {
         (unsaved.ids, unsaved.bytes) = (0, 0);
         // Relaxed: the flag guards no other data.
         index.wants_save.store(false, Ordering::Relaxed);
-        let has_had_ids =
-            !unsaved.records.is_empty() || *lock(&index.has_first_file) || !lock(&index.runs).list.is_empty();
+        let has_had_ids = !unsaved.records.is_empty()
+            || *lock(&index.has_first_file)
+            || !lock(&index.live_files).list.is_empty();
         if has_had_ids {
             // If a power failure damages this small file, the next opening reads its events again.
             let save = |()| index.save(index.end()..next, unsaved.records.clone(), Durability::Unsynced);

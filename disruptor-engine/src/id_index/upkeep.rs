@@ -9,7 +9,7 @@ use disruptor_runtime::Sequence;
 
 use super::file::{Durability, IdFile};
 use super::unsaved::Unsaved;
-use super::{IdIndex, Run};
+use super::{IdIndex, LiveFile};
 use crate::Error;
 use crate::lock::lock;
 
@@ -19,17 +19,17 @@ const MERGED_FILES: usize = 4;
 /// No merge makes a file with more records. A rebuild holds them all in memory.
 const MAX_RECORDS: usize = 8 << 20;
 
-/// Whether merging these runs at least triples the events of each. That limits how often a record is copied.
-fn is_worth_merging(runs: &[Run]) -> bool {
-    let events = runs.iter().map(|run| run.file.events.end - run.file.events.start);
-    let records: usize = runs.iter().map(|run| run.file.record_count).sum();
+/// Whether merging these files at least triples the events of each. That limits how often a record is copied.
+fn is_worth_merging(live_files: &[LiveFile]) -> bool {
+    let events = live_files.iter().map(|live| live.file.events.end - live.file.events.start);
+    let records: usize = live_files.iter().map(|live| live.file.record_count).sum();
     records <= MAX_RECORDS && events.clone().max().unwrap_or(0) * 3 <= events.sum()
 }
 
-fn remove_files(runs: Vec<Run>) {
-    for run in runs {
+fn remove_files(live_files: Vec<LiveFile>) {
+    for live in live_files {
         // If the file remains, the next opening removes it.
-        let _ = fs::remove_file(&run.file.path);
+        let _ = fs::remove_file(&live.file.path);
     }
 }
 
@@ -38,18 +38,20 @@ impl IdIndex {
     /// this at a time. `has_room` says whether this many bytes fit on the disk.
     pub(crate) fn tidy(&self, tail: &Tail, has_room: impl Fn(usize) -> bool) -> Result<bool, Error> {
         self.remove_expired(tail);
-        let runs = lock(&self.runs);
-        if let Some(damaged) = runs.list.iter().find(|run| run.file.is_damaged()) {
+        let live_files = lock(&self.live_files);
+        if let Some(damaged) = live_files.list.iter().find(|live| live.file.is_damaged()) {
             let damaged = Arc::clone(&damaged.file);
-            drop(runs);
+            drop(live_files);
             return self.rebuild(&damaged, tail).map(|()| true);
         }
-        let Some(parts) = runs.list.windows(MERGED_FILES).find(|runs| is_worth_merging(runs)) else {
+        let Some(parts) =
+            live_files.list.windows(MERGED_FILES).find(|live_files| is_worth_merging(live_files))
+        else {
             return Ok(false);
         };
-        let expires_at = parts.iter().map(|run| run.expires_at).max().expect("there are parts");
-        let parts: Vec<_> = parts.iter().map(|run| Arc::clone(&run.file)).collect();
-        drop(runs);
+        let expires_at = parts.iter().map(|live| live.expires_at).max().expect("there are parts");
+        let parts: Vec<_> = parts.iter().map(|live| Arc::clone(&live.file)).collect();
+        drop(live_files);
         if !has_room(parts.iter().map(|part| part.disk_bytes()).sum()) {
             return Ok(false);
         }
@@ -81,8 +83,8 @@ impl IdIndex {
         };
         let file = IdFile::new(&self.directory, events, record_count, time);
         // If a power failure damaged this file, the next opening would have to read all its events.
-        let run = self.write(file, expires_at, Durability::Synced, next_record)?;
-        let replaced = lock(&self.runs).insert(run);
+        let live = self.write(file, expires_at, Durability::Synced, next_record)?;
+        let replaced = lock(&self.live_files).insert(live);
         remove_files(replaced);
         Ok(())
     }
@@ -100,8 +102,9 @@ impl IdIndex {
     /// Removes the files whose time is up, unless they have ids that are still in the window.
     pub(crate) fn remove_expired(&self, tail: &Tail) {
         let (now, window_start) = (Instant::now(), tail.durable() - self.id_window);
-        let is_expired = |run: &&Run| run.expires_at <= now && run.file.events.end <= window_start;
-        let end = lock(&self.runs).list.iter().take_while(is_expired).last().map(|run| run.file.events.end);
+        let is_expired = |live: &&LiveFile| live.expires_at <= now && live.file.events.end <= window_start;
+        let end =
+            lock(&self.live_files).list.iter().take_while(is_expired).last().map(|live| live.file.events.end);
         // Store the new beginning first. Otherwise the next opening would take the files for lost.
         if let Some(end) = end
             && self.store_first(&mut lock(&self.has_first_file), end).is_ok()
@@ -112,15 +115,15 @@ impl IdIndex {
 
     /// Removes the files that have only events below `first`.
     pub(crate) fn remove_before(&self, first: Sequence) {
-        let mut runs = lock(&self.runs);
-        let count = runs.list.partition_point(|run| run.file.events.end <= first);
-        let removed = runs.list.drain(..count).collect();
-        runs.fit_into_memory();
-        drop(runs);
+        let mut live_files = lock(&self.live_files);
+        let count = live_files.list.partition_point(|live| live.file.events.end <= first);
+        let removed = live_files.list.drain(..count).collect();
+        live_files.fit_into_memory();
+        drop(live_files);
         remove_files(removed);
     }
 
     pub(crate) fn has_files(&self) -> bool {
-        !lock(&self.runs).list.is_empty()
+        !lock(&self.live_files).list.is_empty()
     }
 }

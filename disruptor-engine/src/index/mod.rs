@@ -1,8 +1,8 @@
 //! The index of a stream, which finds events by key and by time.
 //!
 //! The index is a cache of the journal. It reads committed events back from the journal, so publishers never
-//! wait for it. It collects them in a buffer, and writes each full buffer as a sorted file, a [`Run`]. A run
-//! belongs to one segment, and is removed after that segment. Runs that are missing, damaged or stale are
+//! wait for it. It collects them in a buffer, and writes each full buffer as a sorted [`IndexFile`]. A file
+//! belongs to one segment, and is removed after that segment. Files that are missing, damaged or stale are
 //! rebuilt.
 //!
 //! The index has its own files because a database such as `redb` would add to the binary, keep a file open
@@ -10,10 +10,10 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `run` | the files |
+//! | `file` | the files |
 //! | `search` | the lookups |
 
-mod run;
+mod file;
 mod search;
 
 use std::fs;
@@ -29,12 +29,12 @@ pub(crate) use search::{Direction, Hit, HitReader};
 use crate::Error;
 use crate::envelope::Event;
 use crate::memory::{Account, Reservation, Use};
-use run::{Block, Entry, Run};
+use file::{Block, Entry, IndexFile};
 
 /// The subdirectory of a stream that holds its index.
 pub(crate) const DIRECTORY: &str = "index";
 
-/// The buffer is written as a run once it has this many records. Lookups search the buffer linearly.
+/// The buffer is written as a file once it has this many records. Lookups search the buffer linearly.
 const MAX_BUFFERED_RECORDS: usize = 32 << 10;
 
 /// A new block begins after this many bytes of events. A search by time reads one block.
@@ -43,10 +43,10 @@ const BLOCK_BYTES: u32 = 64 << 10;
 /// The maximum number of bytes that one [`Index::extend`] reads.
 const STEP_BYTES: usize = 4 << 20;
 
-/// Runs of similar size are merged once there are this many.
+/// Files of similar size are merged once there are this many.
 const MERGE_FACTOR: u32 = 8;
 
-/// All runs with fewer records than this count as the same size.
+/// All files with fewer records than this count as the same size.
 const MIN_TIER_RECORDS: u32 = 4 << 10;
 
 /// Returns the hash of a key. Different keys can have the same hash, so lookups compare the key in the event.
@@ -68,12 +68,12 @@ pub(crate) struct Index {
     directory: PathBuf,
     /// The oldest retained sequence when the index was loaded.
     first: Sequence,
-    /// The runs from `first` on, without gaps.
-    runs: Vec<Run>,
-    /// Intact runs after a gap, the newest first. They are used again once the gap is filled.
-    runs_after_gap: Vec<Run>,
-    /// Describes the events after `runs`, whose records are only in memory.
-    buffer: Run,
+    /// The files from `first` on, without gaps.
+    files: Vec<IndexFile>,
+    /// Intact files after a gap, the newest first. They are used again once the gap is filled.
+    files_after_gap: Vec<IndexFile>,
+    /// Describes the events after `files`, whose records are only in memory.
+    buffer: IndexFile,
     buffered_entries: Vec<Entry>,
     buffered_blocks: Vec<Block>,
     reservation: Reservation,
@@ -89,95 +89,98 @@ pub(crate) fn paths_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Removes the runs that have only events below `first`. A run that can't be removed is just never used.
+/// Removes the files that have only events below `first`. A file that can't be removed is just never used.
 pub(crate) fn remove_before(directory: &Path, first: Sequence) {
     for path in paths_in(directory).unwrap_or_default() {
-        if Run::end_of(&path).is_some_and(|end| end <= first) {
+        if IndexFile::end_of(&path).is_some_and(|end| end <= first) {
             let _ = fs::remove_file(path);
         }
     }
 }
 
-/// Returns the journal's checksum of the frame with the run's last event, or `None` if that frame can't be
+/// Returns the journal's checksum of the frame with the file's last event, or `None` if that frame can't be
 /// read.
-fn frame_checksum(tail: &Tail, run: &Run) -> Result<Option<u32>, Error> {
-    Ok(tail.open_segment(run.segment)?.and_then(|segment| segment.frame_checksum(run.last_frame).ok()))
+fn frame_checksum(tail: &Tail, index_file: &IndexFile) -> Result<Option<u32>, Error> {
+    Ok(tail
+        .open_segment(index_file.segment)?
+        .and_then(|segment| segment.frame_checksum(index_file.last_frame).ok()))
 }
 
-/// Whether the journal, whose oldest event is `first`, still has the events from which `run` was made.
-fn matches_journal(run: &Run, tail: &Tail, first: Sequence) -> Result<bool, Error> {
-    let is_within_journal = first <= run.first && run.first < run.end && run.end <= tail.durable();
+/// Whether the journal, whose oldest event is `first`, still has the events from which `index_file` was made.
+fn matches_journal(index_file: &IndexFile, tail: &Tail, first: Sequence) -> Result<bool, Error> {
+    let is_within_journal =
+        first <= index_file.first && index_file.first < index_file.end && index_file.end <= tail.durable();
     if !is_within_journal {
         return Ok(false);
     }
-    // A journal only grows at its end. So if the run's last frame is unchanged, the run's earlier events are
-    // too.
-    Ok(frame_checksum(tail, run)? == Some(run.frame_checksum))
+    // A journal only grows at its end. So if the file's last frame is unchanged, the file's earlier events
+    // are too.
+    Ok(frame_checksum(tail, index_file)? == Some(index_file.frame_checksum))
 }
 
-/// Returns the runs in `directory` that match the journal, and removes the other files. A file that can't be
+/// Returns the files in `directory` that match the journal, and removes the others. A file that can't be
 /// read is skipped, and stays.
-fn read_runs(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Run>, Error> {
-    let mut runs = Vec::new();
+fn read_files(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<IndexFile>, Error> {
+    let mut files = Vec::new();
     for path in paths_in(directory).unwrap_or_default() {
-        let Ok(run_if_intact) = Run::read_head(&path) else { continue };
-        if let Some(run) = run_if_intact
-            && run.path(directory) == path
-            && matches_journal(&run, tail, first)?
+        let Ok(file_if_intact) = IndexFile::read_head(&path) else { continue };
+        if let Some(index_file) = file_if_intact
+            && index_file.path(directory) == path
+            && matches_journal(&index_file, tail, first)?
         {
-            runs.push(run);
+            files.push(index_file);
         } else {
             let _ = fs::remove_file(path);
         }
     }
-    Ok(runs)
+    Ok(files)
 }
 
-/// Returns a number that is the same for runs of similar size. The runs of each class are about
+/// Returns a number that is the same for files of similar size. The files of each class are about
 /// `MERGE_FACTOR` times as large as those of the class below.
-fn size_class(run: &Run) -> u32 {
-    (run.record_count() / MIN_TIER_RECORDS).max(1).ilog(MERGE_FACTOR)
+fn size_class(index_file: &IndexFile) -> u32 {
+    (index_file.record_count() / MIN_TIER_RECORDS).max(1).ilog(MERGE_FACTOR)
 }
 
-/// Removes the file of each run that overlaps an earlier one. Returns the other runs, the oldest first.
-fn remove_overlaps(directory: &Path, mut runs: Vec<Run>) -> Vec<Run> {
-    // A crash during a merge leaves both the merged run and its parts. Among runs with the same start, the
-    // longest sorts first, so the merged run is kept.
-    runs.sort_unstable_by_key(|run| (run.first, std::cmp::Reverse(run.end)));
-    let mut kept: Vec<Run> = Vec::new();
-    for run in runs {
-        let overlaps = kept.last().is_some_and(|previous| run.first < previous.end);
+/// Removes each file that overlaps an earlier one. Returns the other files, the oldest first.
+fn remove_overlaps(directory: &Path, mut files: Vec<IndexFile>) -> Vec<IndexFile> {
+    // A crash during a merge leaves both the merged file and its parts. Among files with the same start, the
+    // longest sorts first, so the merged file is kept.
+    files.sort_unstable_by_key(|index_file| (index_file.first, std::cmp::Reverse(index_file.end)));
+    let mut kept: Vec<IndexFile> = Vec::new();
+    for index_file in files {
+        let overlaps = kept.last().is_some_and(|previous| index_file.first < previous.end);
         if overlaps {
-            let _ = fs::remove_file(run.path(directory));
+            let _ = fs::remove_file(index_file.path(directory));
         } else {
-            kept.push(run);
+            kept.push(index_file);
         }
     }
     kept
 }
 
 impl Index {
-    /// Loads the runs that match the journal, and removes the other files. A file that can't be read is
+    /// Loads the files that match the journal, and removes the others. A file that can't be read is
     /// skipped, and stays.
     pub(crate) fn load(directory: PathBuf, tail: &Tail, memory: &Account) -> Result<Self, Error> {
         let first = tail.first_sequence()?;
-        // Put all runs into `runs_after_gap` at first, the newest first. `adopt_adjacent_runs` below moves
-        // the oldest ones to `runs`, up to the first gap in their sequences.
-        let mut runs_after_gap = remove_overlaps(&directory, read_runs(&directory, tail, first)?);
-        runs_after_gap.reverse();
-        let buffer = Run { first, end: first, ..Run::default() };
+        // Put all files into `files_after_gap` at first, the newest first. `adopt_adjacent_files` below moves
+        // the oldest ones to `files`, up to the first gap in their sequences.
+        let mut files_after_gap = remove_overlaps(&directory, read_files(&directory, tail, first)?);
+        files_after_gap.reverse();
+        let buffer = IndexFile { first, end: first, ..IndexFile::default() };
         let reservation = memory.empty(Use::Pipelines);
         let mut index = Self {
             directory,
             first,
-            runs: Vec::new(),
-            runs_after_gap,
+            files: Vec::new(),
+            files_after_gap,
             buffer,
             buffered_entries: Vec::new(),
             buffered_blocks: Vec::new(),
             reservation,
         };
-        index.adopt_adjacent_runs();
+        index.adopt_adjacent_files();
         Ok(index)
     }
 
@@ -198,8 +201,8 @@ impl Index {
             return Ok(tail.first_sequence()? != self.first);
         }
         // Retention removes the oldest segment first, so it is enough to check that one.
-        let oldest_run = self.runs.first().unwrap_or(&self.buffer);
-        let is_segment_removed = tail.open_segment(oldest_run.segment)?.is_none();
+        let oldest_file = self.files.first().unwrap_or(&self.buffer);
+        let is_segment_removed = tail.open_segment(oldest_file.segment)?.is_none();
         Ok(is_segment_removed)
     }
 
@@ -208,9 +211,9 @@ impl Index {
     /// # Errors
     /// Returns `Err` if the journal can't be read, and `Ok(Err)` if the index can't be written.
     pub(crate) fn extend(&mut self, tail: &Tail, limit: Sequence) -> Result<io::Result<()>, Error> {
-        // If the index has a gap, with intact runs after it, stop where they begin.
-        let oldest_run_after_gap = self.runs_after_gap.last();
-        let gap_end = oldest_run_after_gap.map_or(Sequence::MAX, |run| run.first);
+        // If the index has a gap, with intact files after it, stop where they begin.
+        let oldest_file_after_gap = self.files_after_gap.last();
+        let gap_end = oldest_file_after_gap.map_or(Sequence::MAX, |index_file| index_file.first);
         // Read on from the end of the index. The frame of the last indexed event is only a hint that speeds
         // up the search.
         let mut events = tail.follow_near(self.end(), self.buffer.segment, self.buffer.last_frame)?;
@@ -220,7 +223,7 @@ impl Index {
         }
         self.reserve_buffer_memory();
         let has_filled_gap = self.end() == gap_end;
-        // Once the gap is filled, `flush` also puts the runs after the gap back into use.
+        // Once the gap is filled, `flush` also puts the files after the gap back into use.
         if self.is_full() || has_filled_gap {
             return Ok(self.flush(tail));
         }
@@ -252,10 +255,10 @@ impl Index {
         Ok(Ok(()))
     }
 
-    /// Merges the index of the current journal segment into one run. Then adds `event`, the first event of
+    /// Merges the index of the current journal segment into one file. Then adds `event`, the first event of
     /// the next segment.
     fn end_segment_and_add(&mut self, tail: &Tail, event: &[u8], location: EventLocation) -> io::Result<()> {
-        // A run belongs to one segment, so the buffer must be written first.
+        // A file belongs to one segment, so the buffer must be written first.
         self.flush(tail)?;
         self.merge_newest_segment()?;
         self.add(event, location);
@@ -308,7 +311,7 @@ impl Index {
         }
     }
 
-    /// Writes the buffer as a run, before the index is dropped. A buffer with at most one block isn't
+    /// Writes the buffer as a file, before the index is dropped. A buffer with at most one block isn't
     /// written, because so few events are quick to index again.
     pub(crate) fn save(&mut self, tail: &Tail) {
         if self.buffered_blocks.len() > 1 {
@@ -317,23 +320,23 @@ impl Index {
         }
     }
 
-    /// Writes the buffer as a run. If that closes a gap in the index, the runs after the gap go back into
-    /// use. Then merges the newest runs if there are enough of them.
+    /// Writes the buffer as a file. If that closes a gap in the index, the files after the gap go back into
+    /// use. Then merges the newest files if there are enough of them.
     fn flush(&mut self, tail: &Tail) -> io::Result<()> {
         // Every event is in a block, so a buffer without blocks is empty.
         if !self.buffered_blocks.is_empty() {
-            let run = self.write_buffer(tail)?;
+            let index_file = self.write_buffer(tail)?;
             self.buffered_entries.clear();
             self.buffered_blocks.clear();
-            self.push_run(run);
+            self.push_file(index_file);
         }
-        self.adopt_adjacent_runs();
-        self.merge_similar_runs()
+        self.adopt_adjacent_files();
+        self.merge_similar_files()
     }
 
-    fn write_buffer(&mut self, tail: &Tail) -> io::Result<Run> {
+    fn write_buffer(&mut self, tail: &Tail) -> io::Result<IndexFile> {
         let checksum = frame_checksum(tail, &self.buffer).map_err(io::Error::other)?;
-        let run = Run {
+        let index_file = IndexFile {
             // There is no checksum if the segment is gone, or the frame can't be read.
             frame_checksum: checksum.ok_or(ErrorKind::NotFound)?,
             entry_count: self.buffered_entries.len() as u32,
@@ -341,7 +344,7 @@ impl Index {
             ..self.buffer
         };
         self.buffered_entries.sort_unstable_by_key(Entry::order);
-        run.write(&self.directory, &mut |writer| {
+        index_file.write(&self.directory, &mut |writer| {
             for entry in &self.buffered_entries {
                 writer.add_entry(*entry)?;
             }
@@ -350,48 +353,52 @@ impl Index {
             }
             Ok(())
         })?;
-        Ok(run)
+        Ok(index_file)
     }
 
-    fn push_run(&mut self, run: Run) {
+    fn push_file(&mut self, index_file: IndexFile) {
         // Even an empty buffer must say where the last indexed event is in the journal, because indexing
-        // continues from there. So `..run` keeps `segment` and `last_frame`.
-        self.buffer = Run { first: run.end, max_time: 0, ..run };
-        self.runs.push(run);
+        // continues from there. So `..index_file` keeps `segment` and `last_frame`.
+        self.buffer = IndexFile { first: index_file.end, max_time: 0, ..index_file };
+        self.files.push(index_file);
     }
 
-    fn adopt_adjacent_runs(&mut self) {
-        while let Some(run) = self.runs_after_gap.pop_if(|run| run.first == self.buffer.end) {
-            self.push_run(run);
+    fn adopt_adjacent_files(&mut self) {
+        while let Some(index_file) =
+            self.files_after_gap.pop_if(|index_file| index_file.first == self.buffer.end)
+        {
+            self.push_file(index_file);
         }
     }
 
-    /// Merges the newest runs into one, if at least `MERGE_FACTOR` of them are mergeable.
-    fn merge_similar_runs(&mut self) -> io::Result<()> {
-        // A merge makes the last run larger, so older, larger runs may then be mergeable with it.
-        while let Some(last) = self.runs.last() {
-            let is_mergeable =
-                |run: &&Run| run.segment == last.segment && size_class(run) <= size_class(last);
-            let count = self.runs.iter().rev().take_while(is_mergeable).count();
+    /// Merges the newest files into one, if at least `MERGE_FACTOR` of them are mergeable.
+    fn merge_similar_files(&mut self) -> io::Result<()> {
+        // A merge makes the last file larger, so older, larger files may then be mergeable with it.
+        while let Some(last) = self.files.last() {
+            let is_mergeable = |index_file: &&IndexFile| {
+                index_file.segment == last.segment && size_class(index_file) <= size_class(last)
+            };
+            let count = self.files.iter().rev().take_while(is_mergeable).count();
             if count < MERGE_FACTOR as usize {
                 break;
             }
-            self.merge_newest_runs(count)?;
+            self.merge_newest_files(count)?;
         }
         Ok(())
     }
 
     fn merge_newest_segment(&mut self) -> io::Result<()> {
-        let Some(last) = self.runs.last() else { return Ok(()) };
-        let count = self.runs.iter().rev().take_while(|run| run.segment == last.segment).count();
-        if count > 1 { self.merge_newest_runs(count) } else { Ok(()) }
+        let Some(last) = self.files.last() else { return Ok(()) };
+        let count =
+            self.files.iter().rev().take_while(|index_file| index_file.segment == last.segment).count();
+        if count > 1 { self.merge_newest_files(count) } else { Ok(()) }
     }
 
-    /// Replaces the newest `count` runs, and their files, with one.
-    fn merge_newest_runs(&mut self, count: usize) -> io::Result<()> {
-        let start = self.runs.len() - count;
-        let merged = Run::merge(&self.runs[start..], &self.directory)?;
-        for part in self.runs.splice(start.., [merged]) {
+    /// Replaces the newest `count` files with one.
+    fn merge_newest_files(&mut self, count: usize) -> io::Result<()> {
+        let start = self.files.len() - count;
+        let merged = IndexFile::merge(&self.files[start..], &self.directory)?;
+        for part in self.files.splice(start.., [merged]) {
             // If the file remains, the next load removes it.
             let _ = fs::remove_file(part.path(&self.directory));
         }

@@ -7,7 +7,7 @@ use std::path::Path;
 use disruptor_journal::{SegmentFile, Tail};
 use disruptor_runtime::Sequence;
 
-use super::run::{Entry, Run};
+use super::file::{Entry, IndexFile};
 use super::{Index, checksum, hash};
 use crate::ConsumeError;
 
@@ -27,8 +27,12 @@ pub(crate) struct Hit {
 }
 
 impl Hit {
-    fn new(run: &Run, entry: Entry) -> Self {
-        Self { sequence: run.first + Sequence::from(entry.relative_sequence), segment: run.segment, entry }
+    fn new(index_file: &IndexFile, entry: Entry) -> Self {
+        Self {
+            sequence: index_file.first + Sequence::from(entry.relative_sequence),
+            segment: index_file.segment,
+            entry,
+        }
     }
 }
 
@@ -42,14 +46,15 @@ struct KeySearch {
 }
 
 impl KeySearch {
-    /// Returns the part of `self.range` that lies within the run, relative to the run's first event.
-    fn range_within(&self, run: &Run) -> Range<u32> {
-        let relative = |sequence: Sequence| (sequence.clamp(run.first, run.end) - run.first) as u32;
+    /// Returns the part of `self.range` that lies within the file, relative to the file's first event.
+    fn range_within(&self, index_file: &IndexFile) -> Range<u32> {
+        let relative =
+            |sequence: Sequence| (sequence.clamp(index_file.first, index_file.end) - index_file.first) as u32;
         relative(self.range.start)..relative(self.range.end)
     }
 
     /// Adds the hits among the buffer's `entries`, which must come in the direction of the search.
-    fn scan_buffer(&mut self, buffer: &Run, entries: impl Iterator<Item = Entry>) {
+    fn scan_buffer(&mut self, buffer: &IndexFile, entries: impl Iterator<Item = Entry>) {
         let range = self.range_within(buffer);
         if range.is_empty() {
             return;
@@ -60,40 +65,43 @@ impl KeySearch {
         self.hits.extend(found.take(hits_left).map(|entry| Hit::new(buffer, entry)));
     }
 
-    fn scan_run(&mut self, run: &Run, directory: &Path) -> io::Result<()> {
-        let range = self.range_within(run);
+    fn scan_file(&mut self, index_file: &IndexFile, directory: &Path) -> io::Result<()> {
+        let range = self.range_within(index_file);
         let has_enough = self.hits.len() == self.max_hits;
-        if range.is_empty() || has_enough || run.entry_count == 0 {
+        if range.is_empty() || has_enough || index_file.entry_count == 0 {
             return Ok(());
         }
-        let mut reader = run.open(directory)?;
+        let mut reader = index_file.open(directory)?;
         // The entries are sorted by hash and then by sequence, so the hits are next to each other.
         match self.direction {
             Direction::OldestFirst => {
                 let first_hit = reader.count_entries_before(self.hash, range.start)?;
-                self.add_leading_hits(run, (first_hit..run.entry_count).map(|index| reader.entry(index)))
+                self.add_leading_hits(
+                    index_file,
+                    (first_hit..index_file.entry_count).map(|index| reader.entry(index)),
+                )
             }
             Direction::NewestFirst => {
                 let after_last_hit = reader.count_entries_before(self.hash, range.end)?;
-                self.add_leading_hits(run, (0..after_last_hit).rev().map(|index| reader.entry(index)))
+                self.add_leading_hits(index_file, (0..after_last_hit).rev().map(|index| reader.entry(index)))
             }
         }
     }
 
-    /// Adds these entries of a run as hits, until one doesn't match or the search has enough hits.
+    /// Adds these entries of a file as hits, until one doesn't match or the search has enough hits.
     fn add_leading_hits(
         &mut self,
-        run: &Run,
+        index_file: &IndexFile,
         entries: impl Iterator<Item = io::Result<Entry>>,
     ) -> io::Result<()> {
-        let range = self.range_within(run);
+        let range = self.range_within(index_file);
         let hits_left = self.max_hits - self.hits.len();
         for entry in entries.take(hits_left) {
             let entry = entry?;
             if entry.hash != self.hash || !range.contains(&entry.relative_sequence) {
                 break;
             }
-            self.hits.push(Hit::new(run, entry));
+            self.hits.push(Hit::new(index_file, entry));
         }
         Ok(())
     }
@@ -121,15 +129,15 @@ impl Index {
         let mut search = KeySearch { hash, range, direction, max_hits, hits: Vec::new() };
         match direction {
             Direction::OldestFirst => {
-                for run in &self.runs {
-                    search.scan_run(run, &self.directory)?;
+                for index_file in &self.files {
+                    search.scan_file(index_file, &self.directory)?;
                 }
                 search.scan_buffer(&self.buffer, self.buffered_entries.iter().copied());
             }
             Direction::NewestFirst => {
                 search.scan_buffer(&self.buffer, self.buffered_entries.iter().copied().rev());
-                for run in self.runs.iter().rev() {
-                    search.scan_run(run, &self.directory)?;
+                for index_file in self.files.iter().rev() {
+                    search.scan_file(index_file, &self.directory)?;
                 }
             }
         }
@@ -138,13 +146,13 @@ impl Index {
 
     /// Returns where the first block with an event at or after this time starts in the journal.
     pub(crate) fn find_time(&self, time: u64) -> io::Result<Option<BlockStart>> {
-        let (run, block) = match self.runs.iter().find(|run| run.max_time >= time) {
-            Some(run) => (run, Some(run.open(&self.directory)?.block_at(time)?)),
+        let (index_file, block) = match self.files.iter().find(|index_file| index_file.max_time >= time) {
+            Some(index_file) => (index_file, Some(index_file.open(&self.directory)?.block_at(time)?)),
             None => (&self.buffer, self.buffered_blocks.iter().copied().find(|block| block.max_time >= time)),
         };
         Ok(block.map(|block| BlockStart {
-            first: run.first + Sequence::from(block.relative_sequence),
-            segment: run.segment,
+            first: index_file.first + Sequence::from(block.relative_sequence),
+            segment: index_file.segment,
             frame: block.frame_offset,
         }))
     }

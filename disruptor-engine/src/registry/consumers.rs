@@ -296,15 +296,15 @@ impl Consumers {
     fn remove_files(&self, name: &str) -> Result<(), Error> {
         let Some(removed) = self.get(name) else { return Ok(()) };
         // This lock keeps readers away from the files, so that they don't mistake the removal for damage.
-        let mut slots = lock(&removed.slots);
+        let mut alternating = lock(&removed.alternating);
         let removal = self.fence.guard(|| remove_directory(&removed.directory));
         // `remove_directory` can fail after it has renamed the directory. Forget the consumer in that case
         // too, because a consumer without files would count as damaged.
         let is_gone = removal.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists);
         if is_gone {
             // Another thread may still hold this consumer, and must find no saved state. For a consumer
-            // group, `slots` refers to the files of that state.
-            *slots = None;
+            // group, `alternating` refers to the files of that state.
+            *alternating = None;
             self.forget(&removed);
         }
         removal

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::layout::{OUTCOMES, POSITION, SLOTS, SNAPSHOT, check_name, remove_directory};
-use super::{outcome, record, slots};
+use super::{alternating, outcome, record};
 use crate::{Damage, Error, files};
 
 /// The order in which a running consumer's files are read, so that each covers what the earlier ones do. For
@@ -161,7 +161,7 @@ impl ConsumerFiles {
         if let Err(error) = files::check_not_lost(&directory.join(SNAPSHOT)) {
             return Some(Flaw::State(error));
         }
-        if let Some(flaw) = self.find_flaw_in_slots(directory) {
+        if let Some(flaw) = self.find_flaw_in_alternating(directory) {
             return Some(flaw);
         }
         if record::has_lost_a_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
@@ -180,12 +180,12 @@ impl ConsumerFiles {
         Some(lost(directory, OUTCOMES, reason))
     }
 
-    fn find_flaw_in_slots(&self, directory: &Path) -> Option<Flaw> {
+    fn find_flaw_in_alternating(&self, directory: &Path) -> Option<Flaw> {
         let copies = SLOTS.map(|name| self.get(name).unwrap_or_default());
-        let damaged_index = slots::find_damaged(copies)?;
+        let damaged_index = alternating::find_damaged(copies)?;
         let path = directory.join(SLOTS[damaged_index]);
         let other_copy = copies[1 - damaged_index];
-        if slots::is_intact(other_copy) {
+        if alternating::is_intact(other_copy) {
             // At most the last save is lost.
             Some(Flaw::Torn(path))
         } else {

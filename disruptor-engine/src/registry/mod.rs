@@ -3,10 +3,11 @@
 //! | job | modules |
 //! |---|---|
 //! | the consumers in memory | `consumers`, `named`, `order`, `counts` |
-//! | their files | `layout`, `file`, `record`, `outcome`, `slots`, `fence` |
+//! | their files | `layout`, `file`, `record`, `outcome`, `alternating`, `fence` |
 //! | damage | `inspect`, `repair` |
 //! | reading from another process | `stored` |
 
+mod alternating;
 mod consumers;
 mod counts;
 mod fence;
@@ -18,7 +19,6 @@ mod order;
 pub(crate) mod outcome;
 mod record;
 mod repair;
-mod slots;
 mod stored;
 
 pub use consumers::ConsumerInfo;

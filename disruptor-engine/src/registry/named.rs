@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex};
 
 use disruptor_runtime::Sequence;
 
+use super::alternating::AlternatingFiles;
 use super::counts::Counts;
 use super::fence::Fence;
 use super::inspect::{self, Flaw};
 use super::layout::{CHANGES_PREFIX, GROUP_PREFIX, HOLD_PREFIX, NOTE_PREFIX, OUTCOMES, POSITION, SNAPSHOT};
 use super::outcome::{self, Exceptions, Outcome};
 use super::record::{PositionFile, StoredPosition};
-use super::slots::Slots;
 use crate::damage::Findings;
 use crate::lock::lock;
 use crate::memory::Account;
@@ -48,8 +48,8 @@ pub(crate) struct Named {
     /// The number of times that the state was saved since the stream was opened.
     saves: AtomicU64,
     /// Held while a state is saved, because several threads may save the same note concurrently. Only a
-    /// group and its changes have slots, until they are removed.
-    pub(super) slots: Mutex<Option<Slots>>,
+    /// group and its changes have alternating files, until they are removed.
+    pub(super) alternating: Mutex<Option<AlternatingFiles>>,
     pub(crate) is_reading: AtomicBool,
     pub(super) position_file: Mutex<PositionFile>,
     pub(crate) exceptions: Mutex<Exceptions>,
@@ -84,9 +84,9 @@ impl Named {
             None => (None, Counts::default(), None),
         };
         let exceptions = Exceptions::open(&directory.join(OUTCOMES), last_exception, memory)?;
-        let has_slots = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
-        let slots = if has_slots { Some(Slots::open(&directory)?) } else { None };
-        let state_end = read_state_end(&directory, slots.as_ref())?;
+        let has_alternating = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
+        let alternating = if has_alternating { Some(AlternatingFiles::open(&directory)?) } else { None };
+        let state_end = read_state_end(&directory, alternating.as_ref())?;
         let creation_may_be_unfinished = !is_new && position.is_none() && state_end.is_none();
         if creation_may_be_unfinished {
             // The process that created the consumer may have crashed before it synced the consumer's
@@ -105,7 +105,7 @@ impl Named {
             stored_position: position.unwrap_or(NOT_STARTED).into(),
             state_end: state_end.unwrap_or(NO_STATE).into(),
             saves: AtomicU64::new(0),
-            slots: Mutex::new(slots),
+            alternating: Mutex::new(alternating),
             is_reading: AtomicBool::new(false),
             position_file: Mutex::new(position_file),
             exceptions_end: exceptions.end_sequence().into(),
@@ -121,7 +121,7 @@ impl Named {
     pub(super) fn start_over(&self, recreate: impl FnOnce() -> Result<Self, Error>) -> Result<(), Error> {
         // Whoever reads or writes the consumer's files waits for one of these locks.
         let mut position_file = lock(&self.position_file);
-        let _slots = lock(&self.slots);
+        let _alternating = lock(&self.alternating);
         let new = self.fence.guard(recreate)?;
         mem::swap(&mut *position_file, &mut *lock(&new.position_file));
         mem::swap(&mut *lock(&self.exceptions), &mut *lock(&new.exceptions));
@@ -327,10 +327,10 @@ impl Named {
 
     /// Saves a state that includes every event below `next`.
     pub(crate) fn save_snapshot(&self, next: Sequence, state: &[u8]) -> Result<(), Error> {
-        let mut slots = lock(&self.slots);
+        let mut alternating = lock(&self.alternating);
         let contents = [&next.to_le_bytes(), state].concat();
-        self.fence.guard(|| match &mut *slots {
-            Some(slots) => slots.write(&contents),
+        self.fence.guard(|| match &mut *alternating {
+            Some(alternating) => alternating.write(&contents),
             None => {
                 let path = self.snapshot_path();
                 files::replace_checksummed(&path, &contents)?;
@@ -368,20 +368,20 @@ impl Named {
 
     fn read_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         if self.is_part_of_group()
-            && let Some(contents) = self.read_slots()?
+            && let Some(contents) = self.read_alternating()?
         {
             return split_snapshot(self.snapshot_path(), contents);
         }
-        // A group with empty slots gets here too, because a replica that ran release 63fbeac may have
-        // stored the group's state in `snapshot`.
+        // A group with empty alternating files gets here too, because a replica that ran release 63fbeac may
+        // have stored the group's state in `snapshot`.
         load_snapshot(self.snapshot_path())
     }
 
-    /// Returns what was last saved to the slots, or `None` if they are empty or were removed.
-    fn read_slots(&self) -> Result<Option<Vec<u8>>, Error> {
-        let slots = lock(&self.slots);
-        let Some(slots) = &*slots else { return Ok(None) };
-        slots.read()
+    /// Returns what was last saved to the alternating files, or `None` if they are empty or were removed.
+    fn read_alternating(&self) -> Result<Option<Vec<u8>>, Error> {
+        let alternating = lock(&self.alternating);
+        let Some(alternating) = &*alternating else { return Ok(None) };
+        alternating.read()
     }
 
     pub(crate) fn is_group(&self) -> bool {
@@ -393,7 +393,7 @@ impl Named {
         self.name.starts_with(CHANGES_PREFIX)
     }
 
-    /// Whether this is a group, or the note with a group's changes. Only these have slots.
+    /// Whether this is a group, or the note with a group's changes. Only these have alternating files.
     pub(crate) fn is_part_of_group(&self) -> bool {
         self.is_group() || self.is_changes_note()
     }
@@ -580,10 +580,13 @@ fn check_files(directory: &Path, findings: &Findings) -> Result<Option<PathBuf>,
 
 /// Returns the first event that a consumer's saved state doesn't include, if there is a state. If that state
 /// is in the file `snapshot`, this also makes the file's name durable.
-fn read_state_end(directory: &Path, slots: Option<&Slots>) -> Result<Option<Sequence>, Error> {
+fn read_state_end(
+    directory: &Path,
+    alternating: Option<&AlternatingFiles>,
+) -> Result<Option<Sequence>, Error> {
     // An error must not keep the stream from opening. It is reported when the group is loaded.
-    if let Some(slots) = slots
-        && let Ok(Some(contents)) = slots.read()
+    if let Some(alternating) = alternating
+        && let Ok(Some(contents)) = alternating.read()
         && let Some(next) = contents.first_chunk()
     {
         return Ok(Some(Sequence::from_le_bytes(*next)));

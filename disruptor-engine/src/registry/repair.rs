@@ -15,12 +15,12 @@ impl Named {
 
     /// Repairs the two copies of a group's state, by writing the newest readable copy over the other one.
     /// Does nothing for a consumer that keeps its state in a single file.
-    fn repair_slots(&self) -> Result<(), Error> {
-        let mut slots = lock(&self.slots);
-        let Some(slots) = &mut *slots else { return Ok(()) };
+    fn repair_alternating(&self) -> Result<(), Error> {
+        let mut alternating = lock(&self.alternating);
+        let Some(alternating) = &mut *alternating else { return Ok(()) };
         self.fence.guard(|| {
-            let Some(newest) = slots.read()? else { return Ok(()) };
-            slots.write(&newest)
+            let Some(newest) = alternating.read()? else { return Ok(()) };
+            alternating.write(&newest)
         })
     }
 
@@ -28,7 +28,7 @@ impl Named {
     /// in progress doesn't look like damage.
     fn inspect_at_rest(&self) -> Result<Option<Flaw>, Error> {
         let _position_file = lock(&self.position_file);
-        let _slots = lock(&self.slots);
+        let _alternating = lock(&self.alternating);
         let _exceptions = lock(&self.exceptions);
         inspect(&self.directory)
     }
@@ -61,7 +61,7 @@ impl Consumers {
             let Some(path) = lock(&named.torn_at_open).take() else { continue };
             // The torn file holds the position or a group's state, so rewrite both. An error is ignored,
             // because the next open then finds the file torn again.
-            let _ = named.rewrite_position_and_outcomes().and_then(|()| named.repair_slots());
+            let _ = named.rewrite_position_and_outcomes().and_then(|()| named.repair_alternating());
             self.findings.add_repair(format!(
                 "{} was damaged, or a crash had torn it, so `{}` may get some events again",
                 path.display(),
@@ -100,7 +100,7 @@ impl Consumers {
         let Some(Damage { path, .. }) = flaw.damage() else { return Ok(()) };
         let is_copy_of_group_state = SLOTS.iter().any(|slot| path.ends_with(slot));
         if is_copy_of_group_state {
-            named.repair_slots()?;
+            named.repair_alternating()?;
         } else {
             named.rewrite_position_and_outcomes()?;
         }

@@ -209,8 +209,8 @@ impl Mirror {
     }
 
     /// While `is_suspended` is true, this machine lets no events expire when it
-    /// [leads](Self::lead_retention). It still follows another leader's decisions. Set this before the machine
-    /// leads, if its limits of retention may be outdated.
+    /// [leads](Self::lead_retention). It still follows another leader's decisions. Set this before the
+    /// machine leads, if its limits of retention may be outdated.
     pub fn suspend_expiry(&self, is_suspended: bool) {
         self.0.suspend_expiry(is_suspended);
     }

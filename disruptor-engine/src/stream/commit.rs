@@ -36,7 +36,7 @@ impl StreamCore {
     /// not be committed yet.
     pub(crate) fn synced(&self) -> Sequence {
         // Acquire: pairs with the Release in `announce_synced`, so this thread also finds the synced batch
-        // in `self.window`, the cache of recent batches.
+        // in `self.batch_cache`.
         self.synced.load(Ordering::Acquire)
     }
 

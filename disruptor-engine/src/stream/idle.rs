@@ -275,7 +275,7 @@ impl StreamCore {
         self.remove_expired_index_files();
         self.timers.save_if_useful();
         self.update_retention();
-        self.window.clear();
+        self.batch_cache.clear();
         // A publisher may hold the ids while it waits for the stream to wake.
         if let Some(mut ids) = try_lock(&self.ids) {
             ids.release_indexed_keys();

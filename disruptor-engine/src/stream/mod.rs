@@ -3,12 +3,13 @@
 //! | job | modules |
 //! |---|---|
 //! | publishing | `publisher`, `ids`, `old_ids`, `condition`, `in_flight`, `inlet`, `receipt`, `waits`, `clock` |
-//! | the commit path | `commit`, `batch`, `queue`, `writer`, `write_ahead`, `window`, `signal` |
+//! | the commit path | `commit`, `batch`, `queue`, `writer`, `write_ahead`, `batch_cache`, `signal` |
 //! | opening, failing and going idle | `state`, `journal`, `open`, `recovery`, `idle` |
 //! | what is stored beside the events | `notes`, `kept_ids`, `position`, `timer`, `lookup`, `retention` |
 //! | reports | `findings`, `latency` |
 
 pub(crate) mod batch;
+mod batch_cache;
 mod clock;
 mod commit;
 mod condition;
@@ -36,7 +37,6 @@ mod state;
 pub(crate) mod timer;
 mod times;
 mod waits;
-mod window;
 pub(crate) mod write_ahead;
 mod writer;
 
@@ -51,6 +51,7 @@ use std::time::Instant;
 use disruptor_journal::Tail;
 use disruptor_runtime::Sequence;
 
+use batch_cache::BatchCache;
 pub use clock::SteadyClock;
 pub use condition::Condition;
 pub(crate) use ids::Ids;
@@ -63,7 +64,6 @@ pub use receipt::Receipt;
 pub(crate) use signal::{Signal, wait, wait_until};
 pub(crate) use state::State;
 use timer::Timers;
-use window::Window;
 use write_ahead::Unwritten;
 
 use crate::id_index::IdIndex;
@@ -116,9 +116,9 @@ pub(crate) struct StreamCore {
     pub(crate) directory: PathBuf,
     pub(crate) options: Options,
     pub(crate) signal: Signal,
-    pub(crate) window: Window,
+    pub(crate) batch_cache: BatchCache,
     /// The number of consumers that read new events from memory. While there are none, batches aren't kept
-    /// in the window.
+    /// in the cache.
     pub(crate) live_consumers: AtomicUsize,
     pub(crate) ids: Mutex<Ids>,
     id_index: IdIndex,

@@ -21,11 +21,11 @@ use disruptor_journal::{Journal, Tail};
 use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
+use super::batch_cache::BatchCache;
 use super::idle::Idleness;
 use super::journal::{journal_options, open_journal, open_suspended};
 use super::leftovers::CutFiles;
 use super::state::State;
-use super::window::Window;
 use super::write_ahead::Unwritten;
 use super::{Ids, Notes, STACK_BYTES, Signal, StreamCore, Timers, timer};
 use crate::envelope::Event;
@@ -178,7 +178,7 @@ fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> A
     let Parts { next, committed, confirmer, consumers, timers, ids, id_index } = parts;
     Arc::new_cyclic(|this| StreamCore {
         signal: Signal::new(committed),
-        window: Window::new(options.window, &options.memory),
+        batch_cache: BatchCache::new(options.window, &options.memory),
         live_consumers: AtomicUsize::new(0),
         ids: Mutex::new(ids),
         id_index,

@@ -232,7 +232,7 @@ impl StreamCore {
 
     /// Makes readers use this reopened journal, and announces that its events are on the disk.
     fn commit_stored_events(&self, journal: &Suspended) {
-        self.window.clear();
+        self.batch_cache.clear();
         *lock(&self.tail) = journal.tail();
         match &self.unwritten {
             // A write-ahead log has made the events durable already. Readers now find them in the journal.

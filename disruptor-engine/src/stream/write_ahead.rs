@@ -9,7 +9,7 @@
 //! events here. After a crash, the log commits them again.
 //!
 //! The log's task takes the place of the journal's thread at the queue. A taken batch stays in [`Unwritten`]
-//! until the journal has synced it, so a reader that looks there first, and then in the window and the files,
+//! until the journal has synced it, so a reader that looks there first, and then in the cache and the files,
 //! can't miss it. A failure of the journal loses no taken event: the next queue continues after them.
 //!
 //! A standby has no publishers. It adds the leader's committed batches at the same end, and moves its empty

@@ -288,7 +288,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Moves the written batches from `waiting` to `window`, the cache from which consumers read new events.
+    /// Moves the written batches from `waiting` to `batch_cache`, from which consumers read new events.
     /// Skips the cache if no consumer reads it. Returns what the caller needs to prepare the next batch.
     fn hand_to_readers(&mut self) -> Leftovers {
         let batches = &mut self.waiting.batches;
@@ -297,7 +297,7 @@ impl Writer {
         let mut reusable = None;
         for batch in batches.drain(..) {
             let freed =
-                if self.core.has_live_consumers() { self.core.window.push(batch) } else { Some(batch) };
+                if self.core.has_live_consumers() { self.core.batch_cache.push(batch) } else { Some(batch) };
             if freed.is_some() {
                 reusable = freed;
             }
@@ -367,7 +367,7 @@ impl Writer {
         let Some(end) = end else { return Ok(taken) };
         if self.core.has_live_consumers() {
             for batch in batches {
-                self.core.window.push(batch);
+                self.core.batch_cache.push(batch);
             }
         }
         // Readers can get these events from the journal, so `unwritten` may forget them.

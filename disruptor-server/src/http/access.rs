@@ -24,8 +24,8 @@ pub(super) enum Reach {
     Pipeline,
     /// Like `Pipeline`, and a ticket for that pipeline can replace the token.
     PipelineOrTicket,
-    /// Like `Pipeline`, and a user's ticket for that service can replace the token. For GET, so can a ticket for
-    /// connecting.
+    /// Like `Pipeline`, and a user's ticket for that service can replace the token. For GET, so can a ticket
+    /// for connecting.
     Service,
     /// The handler applies the token's scope, or its response is independent of pipelines.
     Filtered,
@@ -40,13 +40,13 @@ pub(super) enum ServedBy {
     Any,
     /// The leader of the pipeline in the path.
     Leader,
-    /// The leader, or any server while the pipeline is unavailable. If every replica has diverged, the operator
-    /// chooses the next leader this way.
+    /// The leader, or any server while the pipeline is unavailable. If every replica has diverged, the
+    /// operator chooses the next leader this way.
     LeaderIfAny,
     /// The leader, to which a browser's WebSocket is always forwarded, because it can't follow a redirect.
     Connection,
-    /// The server that runs the pipeline's stages and groups: its leader, or for outputs, their service's. A read
-    /// is never redirected, and any server answers it while there is no leader.
+    /// The server that runs the pipeline's stages and groups: its leader, or for outputs, their service's. A
+    /// read is never redirected, and any server answers it while there is no leader.
     Stages,
     /// The same without any redirect, because each server may number its dead letters differently.
     StagesWithoutRedirect,
@@ -113,10 +113,10 @@ impl Rules {
     }
 }
 
-/// The client that has sent a request, to this server or to the one that has forwarded it.
+/// The address of the client that has sent a request, even if another server has forwarded the request.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Caller {
-    pub(super) address: IpAddr,
+pub(super) struct ClientAddress {
+    pub(super) ip: IpAddr,
 }
 
 /// The token of a request. A request has no token if the server has none, or if the route is public.

@@ -14,7 +14,7 @@ use disruptor_api::Code;
 use tokio::time::Sleep;
 use tracing::Span;
 
-use super::access::{Access, Caller};
+use super::access::{Access, ClientAddress};
 use super::conditions::Conditions;
 use super::forward::{self, Detour, Leader};
 use super::headers::WARNING;
@@ -32,7 +32,7 @@ pub(super) async fn start<'a, B, F>(
     client: &Client,
     mut request: Request<B>,
     started: Instant,
-    route: impl FnOnce(Request<B>, Caller, Access) -> F,
+    route: impl FnOnce(Request<B>, ClientAddress, Access) -> F,
 ) -> Started<'a>
 where
     B: Into<Body>,
@@ -40,7 +40,7 @@ where
 {
     let line_to_log = if app.logs_requests() { Some(logged_line(&request)) } else { None };
     let span = traces::request_span(&request);
-    let (caller, client_to_limit) = identify(app, client, &request);
+    let (client_address, client_to_limit) = identify(app, client, &request);
     // A *ticket* is a short-lived credential in the query string. Move it to the `Authorization` header, so
     // that the steps below treat it like a token.
     guard::move_ticket_to_header(&mut request);
@@ -64,12 +64,12 @@ where
         Some(Detour::Respond(response)) => Routed::Answered(response),
         Some(Detour::Forward(leader)) => {
             // Box this future, so that the futures of all other requests stay small.
-            let forwarded = Box::pin(forward_to(leader, app, caller, request));
+            let forwarded = Box::pin(forward_to(leader, app, client_address, request));
             Routed::Answered(forwarded.await.into_response())
         }
-        None => route(request, caller, access.clone()).await,
+        None => route(request, client_address, access.clone()).await,
     };
-    Started { app, routed, caller, access, amendments, may_be_large, line_to_log, started, span }
+    Started { app, routed, client_address, access, amendments, may_be_large, line_to_log, started, span }
 }
 
 /// What is left of a request after its handler. A call waits in this form, so that the memory of its head
@@ -77,7 +77,7 @@ where
 pub(super) struct Started<'a> {
     app: &'a Shared,
     routed: Routed,
-    caller: Caller,
+    client_address: ClientAddress,
     access: Access,
     amendments: Amendments,
     may_be_large: bool,
@@ -106,19 +106,23 @@ impl Started<'_> {
     }
 
     pub(super) async fn finish(self) -> Response {
-        let Self { app, caller, .. } = self;
+        let Self { app, client_address, .. } = self;
         let response = self.routed.response(app).await;
         let mut response = self.amendments.apply(with_suggested_pipelines(app, &self.access, response));
         if self.may_be_large {
             // Box this future, so that the futures of all other requests stay small.
-            response = Box::pin(body::reserve_response(app, caller, response)).await;
+            response = Box::pin(body::reserve_response(app, client_address, response)).await;
         }
 
         let status = response.status().as_u16();
         app.counters.count_answers(status, 1);
         if let Some(line) = self.line_to_log {
             let ms = self.started.elapsed().as_secs_f64() * 1e3;
-            log(format_args!("{} {} {line} {status} {ms:.1} ms", caller.address, logged_name(&self.access)));
+            log(format_args!(
+                "{} {} {line} {status} {ms:.1} ms",
+                client_address.ip,
+                logged_name(&self.access)
+            ));
         }
         traces::end_with(self.span, response)
     }
@@ -127,12 +131,16 @@ impl Started<'_> {
 /// Returns the request's original sender, and the client whose limits `guard::check` must apply. The second
 /// value is `None` if another server of the cluster has forwarded the request.
 #[inline]
-fn identify<'c, B>(app: &Shared, client: &'c Client, request: &Request<B>) -> (Caller, Option<&'c Client>) {
+fn identify<'c, B>(
+    app: &Shared,
+    client: &'c Client,
+    request: &Request<B>,
+) -> (ClientAddress, Option<&'c Client>) {
     match app.cluster.as_ref().and_then(|_| forward::forwarded_for(request.headers())) {
         // Trust the forwarded address only if `client` is a server of the cluster. That server has already
         // applied the limits to the original sender.
-        Some(address) if app.is_member(client) => (Caller { address }, None),
-        _ => (Caller { address: client.address }, Some(client)),
+        Some(ip) if app.is_member(client) => (ClientAddress { ip }, None),
+        _ => (ClientAddress { ip: client.address }, Some(client)),
     }
 }
 
@@ -157,12 +165,12 @@ fn with_suggested_pipelines(app: &Shared, access: &Access, mut response: Respons
 async fn forward_to<B: Into<Body>>(
     leader: Leader,
     app: &Shared,
-    caller: Caller,
+    client_address: ClientAddress,
     request: Request<B>,
 ) -> Result<Response> {
     let (head, body) = request.into_parts();
-    let body = body::reserve_forwarded(app, caller, body.into())?;
-    leader.forward(app, caller, Request::from_parts(head, body)).await
+    let body = body::reserve_forwarded(app, client_address, body.into())?;
+    leader.forward(app, client_address, Request::from_parts(head, body)).await
 }
 
 /// Returns the response to a request that the guard has rejected.

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
-use super::access::Caller;
+use super::access::ClientAddress;
 use super::blocking::blocking;
 use super::body::{BodyMemory, refuse_for_memory};
 use super::commits::{catch_up_with_leader, wait_for_commit};
@@ -220,7 +220,7 @@ enum Export {
     Events(Wanted),
 }
 
-fn caller(request: &Request) -> Caller {
+fn client_address(request: &Request) -> ClientAddress {
     *request.extensions().get().expect("the connection has added the caller")
 }
 
@@ -229,11 +229,12 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     // The stages of a replicated service's outputs run on the service's leader, so that leader must answer.
     let service = replicated_service(&app, name)?;
     let owner = service.as_deref().unwrap_or(name);
-    let caller = caller(&request);
+    let client_address = client_address(&request);
     let (head, _) = request.into_parts();
     // Only the leader exports, because a standby may lag, and doesn't know which events are committed.
     if let Some(leader) = Leader::find(&app, owner, &head.headers).await? {
-        let forwarded = leader.forward(&app, caller, Request::from_parts(head, Body::empty())).await?;
+        let forwarded =
+            leader.forward(&app, client_address, Request::from_parts(head, Body::empty())).await?;
         return Ok(([(CACHE_CONTROL, "no-store")], forwarded).into_response());
     }
     // Another server may have become the leader without this one knowing. The pipeline may be reopened during
@@ -253,7 +254,7 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         // next request (`Export::End`) asks where the events end, and the answer must include them. So wait.
         wait_for_pending_commits(&hosted).await?;
     }
-    let memory = reserve_for_export(&app, name, caller).await?;
+    let memory = reserve_for_export(&app, name, client_address).await?;
     stream_records(hosted, identity, export, memory).await
 }
 
@@ -273,8 +274,8 @@ async fn wait_for_pending_commits(hosted: &Hosted) -> Result {
 }
 
 /// Reserves the memory for sending a pipeline's records. Fails if it isn't free within `MEMORY_TIMEOUT`.
-async fn reserve_for_export(app: &Shared, name: &str, caller: Caller) -> Result<Reservation> {
-    let mut memory = app.memory.account(name).with_client(caller.address).empty(Use::Requests);
+async fn reserve_for_export(app: &Shared, name: &str, client_address: ClientAddress) -> Result<Reservation> {
+    let mut memory = app.memory.account(name).with_client(client_address.ip).empty(Use::Requests);
     let bytes = COPIES_PER_RECORD * RECORD_BYTES;
     if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(bytes)).await.is_err() {
         return Err(refuse_for_memory(app, "the server has no memory for a backup now"));
@@ -423,7 +424,7 @@ pub(super) async fn restore_pipeline(
     Query(query): Query<RestoreQuery>,
     request: Request,
 ) -> Result<Response> {
-    let mut memory = BodyMemory::new(&app, &pipeline, caller(&request));
+    let mut memory = BodyMemory::new(&app, &pipeline, client_address(&request));
     let mut body = request.into_body();
     let mut unpacker = match unpack(&app, &pipeline, &query, &mut memory, &mut body).await {
         Ok(unpacker) => unpacker,

@@ -14,7 +14,7 @@ use http_body_util::BodyExt;
 use hyper::body::Frame;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
-use super::access::Caller;
+use super::access::ClientAddress;
 use super::connection::CONNECTION_BYTES;
 use super::encoding::{BodyDecompressor, Step};
 use super::problem::{ApiError, Result};
@@ -56,7 +56,7 @@ const MAX_PERIODS: usize = 4;
 pub(super) struct BodyMemory<'a> {
     app: &'a App,
     pipeline: &'a str,
-    caller: Caller,
+    client_address: ClientAddress,
     bytes: usize,
     /// `None` while the request needs at most [`FREE_BYTES`], so that most requests never take the budget's
     /// lock.
@@ -110,11 +110,11 @@ pub(super) fn memory_full(detail: &str) -> ApiError {
 }
 
 impl<'a> BodyMemory<'a> {
-    pub(super) fn new(app: &'a App, pipeline: &'a str, caller: Caller) -> Self {
+    pub(super) fn new(app: &'a App, pipeline: &'a str, client_address: ClientAddress) -> Self {
         Self {
             app,
             pipeline,
-            caller,
+            client_address,
             bytes: 0,
             reservation: None,
             pace: Pace::default(),
@@ -135,7 +135,7 @@ impl<'a> BodyMemory<'a> {
     }
 
     pub(super) fn account(&self) -> Account {
-        self.app.memory.account(self.pipeline).with_client(self.caller.address)
+        self.app.memory.account(self.pipeline).with_client(self.client_address.ip)
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -450,7 +450,7 @@ fn start_ticking() -> Interval {
 pub(super) async fn verify_compression(
     app: &App,
     pipeline: &str,
-    caller: Caller,
+    client_address: ClientAddress,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Body> {
@@ -459,12 +459,12 @@ pub(super) async fn verify_compression(
     if !is_small {
         return Ok(body);
     }
-    let mut memory = BodyMemory::new(app, pipeline, caller);
+    let mut memory = BodyMemory::new(app, pipeline, client_address);
     let compressed = memory.read(body, MAX_VERIFIED_BYTES).await?.expect("the declared length is small");
     // `read` has reserved twice the body's size, to leave room for encoding its events. Compressed bytes
     // aren't encoded, so release that room.
     memory.charge_total(compressed.len());
-    let mut check = BodyMemory::new(app, pipeline, caller).decompressing(Some(decompressor));
+    let mut check = BodyMemory::new(app, pipeline, client_address).decompressing(Some(decompressor));
     check.read_and_discard(Body::from(compressed.clone())).await?;
     Ok(memory.attach_to(compressed).into())
 }
@@ -473,11 +473,12 @@ pub(super) async fn verify_compression(
 pub(super) async fn read_all<'a>(
     app: &'a App,
     pipeline: &'a str,
-    caller: Caller,
+    client_address: ClientAddress,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<(Bytes, BodyMemory<'a>)> {
-    let mut memory = BodyMemory::new(app, pipeline, caller).decompressing(BodyDecompressor::of(headers)?);
+    let mut memory =
+        BodyMemory::new(app, pipeline, client_address).decompressing(BodyDecompressor::of(headers)?);
     let max_bytes = app.settings().limits.max_request.0;
     let body = memory.read(body, max_bytes).await?.ok_or_else(|| {
         let help = "send a line for each event as application/x-ndjson, which has no limit";
@@ -520,12 +521,12 @@ fn timed_out(read_timeout: Duration) -> ApiError {
 
 /// Reserves memory for forwarding a request to the leader, which needs a connection and its buffers. Returns
 /// a `body` that holds the reservation until it has been sent.
-pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result<Body> {
+pub(super) fn reserve_forwarded(app: &App, client_address: ClientAddress, body: Body) -> Result<Body> {
     let body_bytes = body.size_hint().exact().unwrap_or(u64::MAX);
     // The body is streamed, so count at most `MAX_SMALL_BYTES` of it, even if its length is unknown.
     let buffered_bytes = body_bytes.min(MAX_SMALL_BYTES as u64) as usize;
     let reserved =
-        app.memory.client(caller.address).try_reserve(Use::Connections, CONNECTION_BYTES + buffered_bytes);
+        app.memory.client(client_address.ip).try_reserve(Use::Connections, CONNECTION_BYTES + buffered_bytes);
     let detail = "the server has no memory to forward this request now";
     let reservation = reserved.ok_or_else(|| refuse_for_memory(app, detail))?;
     // Move the reservation into a closure, so that it lives as long as the body. `map_err` serves only to
@@ -539,12 +540,16 @@ pub(super) fn reserve_forwarded(app: &App, caller: Caller, body: Body) -> Result
 /// Counts a complete response against the budget until the client has received it. Small responses, and those
 /// of unknown length, aren't counted. If the budget has no room, an error response is sent instead. So use
 /// this only for requests without side effects.
-pub(super) async fn reserve_response(app: &App, caller: Caller, response: Response) -> Response {
+pub(super) async fn reserve_response(
+    app: &App,
+    client_address: ClientAddress,
+    response: Response,
+) -> Response {
     let bytes = match response.body().size_hint().exact() {
         Some(bytes) if bytes > MAX_PIECEMEAL_BYTES as u64 => bytes,
         _ => return response,
     };
-    let Some(reservation) = app.memory.client(caller.address).try_reserve(Use::Requests, bytes as usize)
+    let Some(reservation) = app.memory.client(client_address.ip).try_reserve(Use::Requests, bytes as usize)
     else {
         return refuse_for_memory(app, "the server has no memory for this response now").into_response();
     };

@@ -78,12 +78,12 @@ impl FromRequest<Shared> for Payload {
     /// Reads and decompresses the whole body within the memory budget. The memory stays reserved until the
     /// returned bytes are dropped.
     async fn from_request(request: Request, app: &Shared) -> Result<Self> {
-        let caller = *request.extensions().get().expect("the connection has added the caller");
+        let client_address = *request.extensions().get().expect("the connection has added the caller");
         let is_parsed = is_parsed_into_tree(request.uri().path());
         // `BodyMemory` charges the memory to a pipeline's account. All `Payload`s share the account named "".
         let no_pipeline = "";
-        let mut memory =
-            BodyMemory::new(app, no_pipeline, caller).decompressing(BodyDecompressor::of(request.headers())?);
+        let mut memory = BodyMemory::new(app, no_pipeline, client_address)
+            .decompressing(BodyDecompressor::of(request.headers())?);
         let body = memory.read(request.into_body(), MAX_PAYLOAD_BYTES).await?;
         let body =
             body.ok_or_else(|| ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the request exceeds 2 MiB"))?;

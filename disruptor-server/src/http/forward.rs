@@ -23,7 +23,7 @@ use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::client::legacy::ResponseFuture;
 
-use super::access::{Caller, ServedBy};
+use super::access::{ClientAddress, ServedBy};
 use super::body::refuse_for_memory;
 use super::connection::Connection;
 use super::headers::{
@@ -201,7 +201,8 @@ fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<S
 fn can_redirect(served_by: ServedBy, is_read: bool, headers: &HeaderMap) -> bool {
     match served_by {
         ServedBy::Leader | ServedBy::LeaderIfAny => true,
-        // Only a server without a replica passes these on. Their clients, such as browsers, expect no redirect.
+        // Only a server without a replica passes these on. Their clients, such as browsers, expect no
+        // redirect.
         ServedBy::Any => false,
         // A browser, which sends `Origin`, can't follow the redirect of a WebSocket.
         ServedBy::Connection => !headers.contains_key(ORIGIN),
@@ -322,14 +323,14 @@ impl Leader {
     pub(super) async fn forward(
         self,
         app: &Shared,
-        caller: Caller,
+        client_address: ClientAddress,
         mut request: Request<Body>,
     ) -> Result<Response> {
         let node = self.node.clone();
         let address = self.url_for(request.uri())?;
         let connection = take_connection(&mut request);
         let upgrade = take_upgrade(&mut request);
-        self.readdress(app, caller, &mut request, address, upgrade.is_some())?;
+        self.readdress(app, client_address, &mut request, address, upgrade.is_some())?;
 
         let pool = app
             .connections
@@ -346,13 +347,14 @@ impl Leader {
         };
 
         if response.status() == StatusCode::TEMPORARY_REDIRECT {
-            // A redirect means that the other server has just handed over the leadership, and doesn't forward.
+            // A redirect means that the other server has just handed over the leadership, and doesn't
+            // forward.
             return Err(ApiError::later(format!("`{node}` no longer leads the pipeline")));
         }
         if let Some(upgrade) = upgrade
             && response.status() == StatusCode::SWITCHING_PROTOCOLS
         {
-            return start_relay(app, caller, connection, upgrade, response, give_up);
+            return start_relay(app, client_address, connection, upgrade, response, give_up);
         }
         pass_back(response, node, give_up).await
     }
@@ -361,7 +363,7 @@ impl Leader {
     fn readdress(
         &self,
         app: &App,
-        caller: Caller,
+        client_address: ClientAddress,
         request: &mut Request<Body>,
         address: Uri,
         is_upgrade: bool,
@@ -376,8 +378,10 @@ impl Leader {
             let detail = format!("the leader `{node}` doesn't use HTTPS, so your token can't be forwarded");
             return Err(ApiError::later(detail).help("set `server.tls` on all servers of the cluster"));
         }
-        headers
-            .insert(FORWARDED_FOR, HeaderValue::try_from(caller.address.to_string()).expect("it is ASCII"));
+        headers.insert(
+            FORWARDED_FOR,
+            HeaderValue::try_from(client_address.ip.to_string()).expect("it is ASCII"),
+        );
         if self.is_any_holder {
             headers.insert(MAY_FORWARD, HeaderValue::from_static("true"));
         }
@@ -488,13 +492,13 @@ async fn wait_for_response(
 /// completes. Returns the response that accepts the client's upgrade.
 fn start_relay(
     app: &Shared,
-    caller: Caller,
+    client_address: ClientAddress,
     connection: Option<Connection>,
     client_upgrade: OnUpgrade,
     leader_response: Response<Incoming>,
     give_up: GiveUpSignal,
 ) -> Result<Response> {
-    let memory = app.memory.client(caller.address).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
+    let memory = app.memory.client(client_address.ip).try_reserve(Use::Connections, upgrade::RELAY_BYTES);
     let memory =
         memory.ok_or_else(|| refuse_for_memory(app, "the server has no memory to relay a connection now"))?;
     let headers = select_headers(leader_response.headers(), &upgrade::HEADERS);

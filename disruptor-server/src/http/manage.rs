@@ -17,7 +17,7 @@ use disruptor_engine::Sequence;
 use disruptor_engine::config::{Document, Format};
 
 use super::Shared;
-use super::access::{Access, Caller};
+use super::access::{Access, ClientAddress};
 use super::blocking::{blocking, wait_for_replicated_notes};
 use super::extract::{Path, Payload};
 use super::forward::{self, Leader};
@@ -128,8 +128,9 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
 
 /// Create a pipeline
 ///
-/// A name is enough: `{"name": "orders"}` makes a durable stream. The definition can also be YAML, or TOML with
-/// the content type `application/toml`. If the pipeline exists with the same definition, this changes nothing.
+/// A name is enough: `{"name": "orders"}` makes a durable stream. The definition can also be YAML, or TOML
+/// with the content type `application/toml`. If the pipeline exists with the same definition, this changes
+/// nothing.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor",
@@ -159,7 +160,7 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
 )]
 pub(super) async fn create(
     State(app): State<Shared>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     access: Access,
     headers: HeaderMap,
     Payload(body): Payload,
@@ -172,7 +173,9 @@ pub(super) async fn create(
         let wanted = definition.clone();
         if let Some(server) = blocking(move || list.creator(&wanted)).await?? {
             let request = forward::post(Uri::from_static("/api/v1/disruptor"), &headers, body);
-            return Leader::holder(cluster, &definition.name, server)?.forward(&app, caller, request).await;
+            return Leader::holder(cluster, &definition.name, server)?
+                .forward(&app, client_address, request)
+                .await;
         }
     }
     // Limit the concurrent creations, so that a burst of them doesn't occupy all blocking threads.

@@ -2,8 +2,8 @@
 //! the first request of any other kind. `tests/api/paths.rs` compares the two paths.
 //!
 //! Hyper can't start a request before it has answered the one before. With 64 connections of `wrk` on two
-//! cores, and without a router or a header timeout, it has at most 0.77 of this path's rate for publishes, 0.88
-//! for calls, and 0.67 for calls that are pipelined 16 deep.
+//! cores, and without a router or a header timeout, it has at most 0.77 of this path's rate for publishes,
+//! 0.88 for calls, and 0.67 for calls that are pipelined 16 deep.
 //!
 //! A client may send requests without waiting for their responses. A request starts only once the one before
 //! it has its place in the log, so they are logged in order and still share a sync. Responses keep the same
@@ -30,7 +30,7 @@ use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::time::Sleep;
 
-use super::access::{Access, Caller};
+use super::access::{Access, ClientAddress};
 use super::answer::{Started, start};
 use super::publish::{self, PublishQuery};
 use super::service::Routed;
@@ -42,8 +42,8 @@ use input::Input;
 use output::Output;
 use queue::{Logged, Queue};
 
-/// Hyper gets a request that stays incomplete for this long, because it has the timeouts for heads and bodies, and
-/// rejects a request without waiting for its body.
+/// Hyper gets a request that stays incomplete for this long, because it has the timeouts for heads and
+/// bodies, and rejects a request without waiting for its body.
 const MAX_INCOMPLETE_TIME: Duration = Duration::from_millis(250);
 
 /// What the fast path leaves behind.
@@ -227,7 +227,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
     #[inline]
     fn starting(&self, request: Request<Bytes>, now: Instant) -> BoxFuture<'a, Started<'a>> {
         let Self { app, client, on_logged, .. } = *self;
-        let handler = move |request, caller, access| route(app, caller, access, request, on_logged);
+        let handler =
+            move |request, client_address, access| route(app, client_address, access, request, on_logged);
         // The future has several KiB. Allocating the box first lets it be built there, instead of being
         // copied.
         let boxed = Box::write(Box::new_uninit(), start(app, client, request, now, handler));
@@ -315,7 +316,7 @@ fn needs_earlier_results(request: &Request<Bytes>) -> bool {
 /// Passes a request to its handler, in place of the router.
 async fn route(
     app: &Shared,
-    caller: Caller,
+    client_address: ClientAddress,
     access: Access,
     mut request: Request<Bytes>,
     on_logged: OnLogged<'_>,
@@ -326,12 +327,14 @@ async fn route(
     // The fast path's parser accepts only two kinds of paths, both without a query string: a service's call
     // or query, and a pipeline's events.
     if let Some(target) = parse_service_target(path) {
-        let request = service::Request { target, options: Default::default(), caller, access, headers };
+        let request =
+            service::Request { target, options: Default::default(), client_address, access, headers };
         let routed = service::start(app, request, body.into()).await;
         return routed.unwrap_or_else(|failure| Routed::Answered(failure.into_response()));
     }
     let pipeline = parse_publish_target(path).unwrap_or_default();
     let query = PublishQuery::default();
-    let published = publish::publish_to(app, pipeline, caller, query, headers, body.into(), on_logged).await;
+    let published =
+        publish::publish_to(app, pipeline, client_address, query, headers, body.into(), on_logged).await;
     Routed::Answered(published.into_response())
 }

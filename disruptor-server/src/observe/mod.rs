@@ -47,11 +47,11 @@ use crate::util::lock;
 use alerts::{Alerts, Observed};
 use disk::DiskUse;
 pub(crate) use embedded::Embedded;
-use history::History;
+use history::MetricsHistory;
 pub(crate) use metrics::HttpMetrics;
 use outages::Detector;
 pub(crate) use outages::{CLUSTER, Outages};
-use scrub::{Record, Scrubs};
+use scrub::{ScrubState, Scrubs};
 use source::{Sample, Source};
 pub(crate) use watch::MonitoringThreads;
 
@@ -65,7 +65,7 @@ pub(crate) struct Observer {
     memory: Budget,
     embedded: Mutex<Embedded>,
     /// Loaded on first use, because reading a large server's history file would delay startup.
-    pub(crate) history: LazyLock<Mutex<History>, Box<dyn FnOnce() -> Mutex<History> + Send>>,
+    pub(crate) history: LazyLock<Mutex<MetricsHistory>, Box<dyn FnOnce() -> Mutex<MetricsHistory> + Send>>,
     detector: Detector,
     has_been_ready: AtomicBool,
     pub(crate) scrubs: Scrubs,
@@ -105,7 +105,9 @@ impl Observer {
             pipelines,
             cluster,
             embedded: Mutex::new(embedded),
-            history: LazyLock::new(Box::new(move || Mutex::new(History::open(&path).unwrap_or_default()))),
+            history: LazyLock::new(Box::new(move || {
+                Mutex::new(MetricsHistory::open(&path).unwrap_or_default())
+            })),
             detector: Detector::default(),
             has_been_ready: AtomicBool::new(false),
             scrubs: Scrubs::default(),
@@ -278,9 +280,9 @@ impl Observer {
         });
         let mut pipelines: Vec<_> = observed.samples.into_iter().map(|sample| sample.status).collect();
         for pipeline in &mut pipelines {
-            pipeline.scrub = observed.scrubs.get(&pipeline.name).map(Record::status);
+            pipeline.scrub = observed.scrubs.get(&pipeline.name).map(ScrubState::status);
         }
-        let scrub = Some(Record::total(&observed.scrubs).status());
+        let scrub = Some(ScrubState::total(&observed.scrubs).status());
         let mut overview = build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines, scrub });
         lock(&self.disk).add_to(&mut overview);
         overview

@@ -42,7 +42,7 @@ const REPLICA_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What is known about the files of a pipeline, or of the cluster's list.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Record {
+pub(super) struct ScrubState {
     /// When the last pass began that found nothing.
     pub(super) checked_at: Option<SystemTime>,
     /// When the last pass began. The next one is due an interval later, or at once if this is `None`.
@@ -64,7 +64,7 @@ pub(super) struct Record {
 /// After so many failed passes in a row, the error is no passing shortage, and may hide damage.
 const MAX_FAILED_PASSES: u32 = 3;
 
-impl Record {
+impl ScrubState {
     fn make_next_pass_due(&mut self) {
         self.interval_start = None;
     }
@@ -213,7 +213,7 @@ impl Record {
 #[derive(Debug, Default)]
 pub(crate) struct Scrubs {
     options: Mutex<ScrubOptions>,
-    records: Mutex<BTreeMap<String, Record>>,
+    records: Mutex<BTreeMap<String, ScrubState>>,
     /// When the pipelines that can't be opened were last looked at.
     last_retry: Mutex<Option<Instant>>,
 }
@@ -223,7 +223,7 @@ impl Scrubs {
         *lock(&self.options) = options;
     }
 
-    pub(super) fn records(&self) -> BTreeMap<String, Record> {
+    pub(super) fn records(&self) -> BTreeMap<String, ScrubState> {
         lock(&self.records).clone()
     }
 
@@ -233,7 +233,7 @@ impl Scrubs {
         records.iter().filter(|(_, record)| record.is_due(interval)).map(|(name, _)| name.clone()).collect()
     }
 
-    fn update(&self, name: &str, change: impl FnOnce(&mut Record)) {
+    fn update(&self, name: &str, change: impl FnOnce(&mut ScrubState)) {
         if let Some(record) = lock(&self.records).get_mut(name) {
             change(record);
         }
@@ -607,7 +607,7 @@ mod tests {
 
     #[test]
     fn a_replica_that_keeps_failing_to_check_its_files_is_reported() {
-        let mut record = Record::default();
+        let mut record = ScrubState::default();
         for _ in 0..MAX_FAILED_PASSES {
             assert_eq!(record.other_damage, None);
             record.add_pass(Pass::begin(), OtherFiles::Unreadable("too many links".to_owned()));
@@ -618,7 +618,7 @@ mod tests {
 
     #[test]
     fn an_error_that_keeps_ending_the_passes_is_reported() {
-        let mut record = Record::default();
+        let mut record = ScrubState::default();
         let error = Error::from(disruptor_journal::Error::Gone { wanted: 0, first: 1 });
         for _ in 0..MAX_FAILED_PASSES {
             record.add_stream_error(&Error::Fenced);

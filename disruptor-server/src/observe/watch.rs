@@ -12,7 +12,7 @@ use disruptor_cluster::replication::Role;
 use disruptor_engine::system::LimitUse;
 
 use super::disk::{self, Began, DiskUse};
-use super::history::History;
+use super::history::MetricsHistory;
 use super::{HISTORY_FILE, Observer, Outages};
 use crate::util::{lock, log};
 
@@ -23,8 +23,8 @@ const ALERT_INTERVAL: Duration = Duration::from_secs(1);
 /// earlier if the next history point is due.
 const IDLE_RATIO: u32 = 300;
 
-/// How often a clustered server checks for outages, so that it knows when each began. With very many pipelines,
-/// it checks less often.
+/// How often a clustered server checks for outages, so that it knows when each began. With very many
+/// pipelines, it checks less often.
 const OUTAGE_INTERVAL: Duration = Duration::from_millis(500);
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
@@ -171,7 +171,7 @@ impl Observer {
     fn record_and_measure(&self, now: Instant, timetable: &mut Timetable) {
         self.record_history_point(now - timetable.recorded_at);
         timetable.recorded_at = now;
-        timetable.next_point = Instant::now() + History::until_next_point(SystemTime::now());
+        timetable.next_point = Instant::now() + MetricsHistory::until_next_point(SystemTime::now());
 
         self.measure_disk();
         *lock(&self.limits) = LimitUse::measure();

@@ -265,8 +265,9 @@ fn out_of_scope(place: String, text: String) -> Problem {
     Problem::new(text).at(place).help(help).code(disruptor_api::Code::Forbidden)
 }
 
-/// Replaces each `***` in an edited definition with the secret at the same place in the original. A stage keeps
-/// its secrets only if its URL is unchanged. Otherwise, an editor could learn a secret by redirecting it.
+/// Replaces each `***` in an edited definition with the secret at the same place in the original. A stage
+/// keeps its secrets only if its URL is unchanged. Otherwise, an editor could learn a secret by redirecting
+/// it.
 pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::Result<Definition> {
     let mut new = disruptor_api::with_secrets(edited)?;
     let old = disruptor_api::with_secrets(original)?;

@@ -36,8 +36,8 @@ pub(crate) trait Relay: std::fmt::Debug + Send + Sync {
     /// Whether only other servers have the pipeline.
     fn is_elsewhere(&self, pipeline: &str) -> bool;
 
-    /// Like [`Inlet::publish`], for a pipeline that another server leads. The sequences may not be consecutive,
-    /// and some events may be published despite an error.
+    /// Like [`Inlet::publish`], for a pipeline that another server leads. The sequences may not be
+    /// consecutive, and some events may be published despite an error.
     fn publish(&self, pipeline: &str, events: &[Delivery]) -> Result<Sequence, InletError>;
 }
 

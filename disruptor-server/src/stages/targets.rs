@@ -16,12 +16,12 @@ use ureq::http::uri::Authority;
 /// The targets that the operator has allowed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Targets {
-    allowed: Vec<Target>,
+    allowed: Vec<AllowedHost>,
 }
 
 /// An entry of `allow.targets`: a host and an optional port. Without a port, all ports are allowed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Target {
+struct AllowedHost {
     host: Host,
     port: Option<u16>,
 }
@@ -49,7 +49,7 @@ impl Host {
     }
 }
 
-impl Target {
+impl AllowedHost {
     /// Parses an entry of `allow.targets`: a network or a host, with or without a scheme.
     fn read(text: &str) -> Option<Self> {
         let text = text.trim();
@@ -159,7 +159,7 @@ impl Targets {
         let mut allowed = Vec::new();
         let mut problems = Vec::new();
         for (index, text) in texts.iter().enumerate() {
-            match Target::read(text) {
+            match AllowedHost::read(text) {
                 Some(target) => allowed.push(target),
                 None => {
                     let help = "write a host as in `hooks.example.com`, `*.example.com:8443`, \

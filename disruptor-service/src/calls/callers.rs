@@ -1,4 +1,4 @@
-//! Who waits for which replies. A reply finds its caller by its position in the log.
+//! Who waits for which replies. A reply finds its waiter by its position in the log.
 //!
 //! After a disk failure, the log reopens its journal, and reuses the sequences of the calls that were lost. A
 //! call's `Receipt` tells whether its journal has failed, and from which sequence on.
@@ -18,7 +18,7 @@ use crate::base::error::CallError;
 const MAX_BLOCK_CALLS: Sequence = 1_024;
 
 /// Where the replies to calls with consecutive sequences go.
-pub(crate) enum Target<R> {
+pub(crate) enum ReplySink<R> {
     /// Each call has its own handle.
     Singles(Promise<R>),
     /// One handle gets all replies at once.
@@ -27,24 +27,24 @@ pub(crate) enum Target<R> {
     Connection { mailbox: Arc<Mailbox<R>>, number: u64 },
 }
 
-/// Calls with consecutive sequences, whose replies have one target.
-struct Caller<R> {
+/// Calls with consecutive sequences, whose replies have one sink.
+struct Waiter<R> {
     /// The sequences of the calls that still need a reply. The range is empty if no call does.
     awaited: Range<Sequence>,
-    /// True if a disk failure has lost the calls from `awaited.end` on. They fail when the caller is removed,
+    /// True if a disk failure has lost the calls from `awaited.end` on. They fail when the waiter is removed,
     /// after its surviving calls have got their replies.
     has_lost_calls: bool,
     /// The receipt of any of the calls. The same journal took them all.
     receipt: Receipt,
-    target: Target<R>,
+    sink: ReplySink<R>,
 }
 
-impl<R> Caller<R> {
+impl<R> Waiter<R> {
     fn awaits_replies(&self) -> bool {
         !self.awaited.is_empty()
     }
 
-    /// Takes the replies that this caller awaits out of `replies`, and passes them on. Earlier replies are
+    /// Takes the replies that this waiter awaits out of `replies`, and passes them on. Earlier replies are
     /// dropped, and later ones stay in `replies`.
     ///
     /// `start` is the sequence of the first of `replies`, and must be at most `self.awaited.start`.
@@ -55,14 +55,14 @@ impl<R> Caller<R> {
         self.answer(replies.by_ref().take(awaited_calls));
     }
 
-    /// Passes `replies` to `self.target`. They belong to the first calls in `self.awaited`, in order.
+    /// Passes `replies` to `self.sink`. They belong to the first calls in `self.awaited`, in order.
     fn answer(&mut self, replies: impl ExactSizeIterator<Item = R>) {
         let first = self.awaited.start;
         let count = replies.len();
         self.awaited.start += count as Sequence;
-        match &mut self.target {
-            Target::Singles(promise) => promise.answer(first, replies),
-            Target::Batch { promise, so_far } => {
+        match &mut self.sink {
+            ReplySink::Singles(promise) => promise.answer(first, replies),
+            ReplySink::Batch { promise, so_far } => {
                 so_far.extend(replies);
                 // A batch is answered only as a whole. If a disk failure has lost some of its calls, the
                 // batch gets no answer here, and fails later.
@@ -72,7 +72,7 @@ impl<R> Caller<R> {
                     promise.answer(first_of_batch, [std::mem::take(so_far)].into_iter());
                 }
             }
-            Target::Connection { mailbox, number } => {
+            ReplySink::Connection { mailbox, number } => {
                 mailbox.add(*number, first, replies);
                 *number += count as u64;
             }
@@ -88,10 +88,10 @@ impl<R> Caller<R> {
         }
     }
 
-    /// Fails the single call with the sequence `refused` with `refusal`, if this caller awaits it. Does
+    /// Fails the single call with the sequence `refused` with `refusal`, if this waiter awaits it. Does
     /// nothing for a batch or a connection.
     fn refuse_single(&mut self, refused: Sequence, refusal: &CallError, interrupted: &CallError) {
-        let Target::Singles(promise) = &mut self.target else { return };
+        let ReplySink::Singles(promise) = &mut self.sink else { return };
         if self.awaited.contains(&refused) {
             let calls_before_refused = (refused - self.awaited.start) as usize;
             promise.fail(calls_before_refused, interrupted.clone());
@@ -100,11 +100,11 @@ impl<R> Caller<R> {
     }
 
     fn fail(self, error: &CallError) {
-        match self.target {
-            Target::Singles(mut promise) => promise.fail_remaining(error.clone()),
-            Target::Batch { promise, .. } => promise.complete(Err(error.clone())),
+        match self.sink {
+            ReplySink::Singles(mut promise) => promise.fail_remaining(error.clone()),
+            ReplySink::Batch { promise, .. } => promise.complete(Err(error.clone())),
             // This ends the connection. Its client then connects again, and resends its unanswered calls.
-            Target::Connection { mailbox, .. } => mailbox.close(),
+            ReplySink::Connection { mailbox, .. } => mailbox.close(),
         }
     }
 }
@@ -126,11 +126,11 @@ pub(crate) struct Connect<R> {
 }
 
 pub(crate) struct Callers<R> {
-    /// The callers of calls that aren't retries, by ascending sequence.
-    new_calls: VecDeque<Caller<R>>,
-    /// True if the last caller has a block that may take further calls.
+    /// The waiters of calls that aren't retries, by ascending sequence.
+    new_calls: VecDeque<Waiter<R>>,
+    /// True if the last waiter has a block that may take further calls.
     has_open_block: bool,
-    /// The callers whose id was already in the log.
+    /// The waiters whose id was already in the log.
     pub(crate) retries: Vec<Waiting<Promise<R>>>,
     pub(crate) connects: Vec<Waiting<Connect<R>>>,
 }
@@ -140,25 +140,26 @@ impl<R> Callers<R> {
         Self { new_calls: VecDeque::new(), has_open_block: false, retries: Vec::new(), connects: Vec::new() }
     }
 
-    /// Registers `target` for the replies to the calls with the sequences `first..=receipt.sequence()`.
-    pub(crate) fn push(&mut self, first: Sequence, receipt: &Receipt, target: Target<R>) {
-        // Only the last caller's `Promise` can take further single calls, and `target` becomes the last
-        // caller.
+    /// Registers `sink` for the replies to the calls with the sequences `first..=receipt.sequence()`.
+    pub(crate) fn push(&mut self, first: Sequence, receipt: &Receipt, sink: ReplySink<R>) {
+        // Only the last waiter's `Promise` can take further single calls, and `sink` becomes the last
+        // waiter.
         self.close_block_and_start_timeouts();
         let end = receipt.sequence() + 1;
         assert!(first < end, "a caller waits for at least one call");
         let receipt = receipt.clone();
-        self.new_calls.push_back(Caller { awaited: first..end, has_lost_calls: false, receipt, target });
+        self.new_calls.push_back(Waiter { awaited: first..end, has_lost_calls: false, receipt, sink });
     }
 
     #[inline]
     pub(crate) fn push_single(&mut self, receipt: &Receipt, deadline: Deadline) -> Pending<R> {
         let sequence = receipt.sequence();
         if !self.can_join_open_block(sequence, receipt) {
-            self.push(sequence, receipt, Target::Singles(Promise::new()));
+            self.push(sequence, receipt, ReplySink::Singles(Promise::new()));
             self.has_open_block = true;
         }
-        let Some(Caller { awaited, target: Target::Singles(promise), .. }) = self.new_calls.back_mut() else {
+        let Some(Waiter { awaited, sink: ReplySink::Singles(promise), .. }) = self.new_calls.back_mut()
+        else {
             unreachable!("the last caller has an open block")
         };
         awaited.end = sequence + 1;
@@ -185,12 +186,12 @@ impl<R> Callers<R> {
             return;
         }
         self.has_open_block = false;
-        if let Some(Caller { target: Target::Singles(promise), .. }) = self.new_calls.back() {
+        if let Some(Waiter { sink: ReplySink::Singles(promise), .. }) = self.new_calls.back() {
             promise.start_timeouts();
         }
     }
 
-    /// Moves all callers of `later`, whose calls follow those of this list, to the end of this list.
+    /// Moves all waiters of `later`, whose calls follow those of this list, to the end of this list.
     pub(crate) fn append(&mut self, later: &mut Self) {
         later.close_block_and_start_timeouts();
         self.new_calls.append(&mut later.new_calls);
@@ -198,7 +199,7 @@ impl<R> Callers<R> {
         self.connects.append(&mut later.connects);
     }
 
-    /// Fails the callers whose calls were lost in a disk failure. The log reuses those sequences, so this
+    /// Fails the waiters whose calls were lost in a disk failure. The log reuses those sequences, so this
     /// must happen before any later reply is passed on.
     pub(crate) fn fail_lost(&mut self) {
         self.fail_lost_new_calls();
@@ -210,7 +211,7 @@ impl<R> Callers<R> {
         }
     }
 
-    /// Stops waiting for the calls in `new_calls` that a disk failure has lost. A caller with no surviving
+    /// Stops waiting for the calls in `new_calls` that a disk failure has lost. A waiter with no surviving
     /// call fails at once.
     fn fail_lost_new_calls(&mut self) {
         let Some(oldest) = self.new_calls.front() else { return };
@@ -219,49 +220,49 @@ impl<R> Callers<R> {
         if oldest.receipt.lost_from().is_none() {
             return;
         }
-        for mut caller in std::mem::take(&mut self.new_calls) {
-            caller.stop_awaiting_lost_calls();
-            if caller.awaits_replies() {
-                // Keep the caller for its surviving calls. Its lost calls fail once the others have replies.
-                self.new_calls.push_back(caller);
+        for mut waiter in std::mem::take(&mut self.new_calls) {
+            waiter.stop_awaiting_lost_calls();
+            if waiter.awaits_replies() {
+                // Keep the waiter for its surviving calls. Its lost calls fail once the others have replies.
+                self.new_calls.push_back(waiter);
             } else {
-                caller.fail(&CallError::lost());
+                waiter.fail(&CallError::lost());
             }
         }
     }
 
     /// Returns the sequence of the first call that needs a reply, or `Sequence::MAX` if nobody waits.
     pub(crate) fn first_awaited(&self) -> Sequence {
-        self.new_calls.front().map_or(Sequence::MAX, |caller| caller.awaited.start)
+        self.new_calls.front().map_or(Sequence::MAX, |waiter| waiter.awaited.start)
     }
 
-    /// Passes each of `replies` to the caller that awaits it. They are the replies to consecutive calls, from
-    /// the sequence `first` on. Some of these calls may have no caller.
+    /// Passes each of `replies` to the waiter that awaits it. They are the replies to consecutive calls, from
+    /// the sequence `first` on. Some of these calls may have no waiter.
     pub(crate) fn answer(&mut self, first: Sequence, replies: &mut impl ExactSizeIterator<Item = R>) {
         let mut replies_start = first;
         let mut last_mailbox = None::<Arc<Mailbox<R>>>;
-        while let Some(caller) = self.new_calls.front_mut() {
+        while let Some(waiter) = self.new_calls.front_mut() {
             let replies_end = replies_start + replies.len() as Sequence;
-            if caller.awaited.start >= replies_end {
+            if waiter.awaited.start >= replies_end {
                 break;
             }
-            if caller.awaited.start < replies_start {
-                // `replies` begin after the reply that this caller needs next. A caller gets its replies only
+            if waiter.awaited.start < replies_start {
+                // `replies` begin after the reply that this waiter needs next. A waiter gets its replies only
                 // in order, so its remaining calls must fail.
                 self.remove_oldest_and_fail_unanswered();
                 continue;
             }
-            caller.take_replies(replies_start, replies);
-            if let Target::Connection { mailbox, .. } = &caller.target
+            waiter.take_replies(replies_start, replies);
+            if let ReplySink::Connection { mailbox, .. } = &waiter.sink
                 && last_mailbox.as_ref().is_none_or(|last| !Arc::ptr_eq(last, mailbox))
                 && let Some(earlier) = last_mailbox.replace(Arc::clone(mailbox))
             {
                 earlier.wake();
             }
-            if caller.awaits_replies() {
+            if waiter.awaits_replies() {
                 break;
             }
-            replies_start = caller.awaited.start;
+            replies_start = waiter.awaited.start;
             self.remove_oldest_and_fail_unanswered();
         }
         // This thread serves only one socket, so that many connections still spread over the server's
@@ -272,24 +273,24 @@ impl<R> Callers<R> {
     }
 
     fn remove_oldest_and_fail_unanswered(&mut self) {
-        let caller = self.new_calls.pop_front().expect("the queue isn't empty");
-        if caller.has_lost_calls || caller.awaits_replies() {
-            caller.fail(&CallError::lost());
+        let waiter = self.new_calls.pop_front().expect("the queue isn't empty");
+        if waiter.has_lost_calls || waiter.awaits_replies() {
+            waiter.fail(&CallError::lost());
         }
     }
 
-    /// Fails all callers. Calls and retries get `Interrupted`, which leaves open whether they were applied.
+    /// Fails all waiters. Calls and retries get `Interrupted`, which leaves open whether they were applied.
     ///
     /// `refused` is the sequence of a call that the service has skipped, so that it certainly had no effect.
     /// That call gets `Invalid` instead if it was a single call, and its retries always do.
     pub(crate) fn interrupt(self, reason: &dyn std::fmt::Display, refused: Option<Sequence>) {
         let interrupted = CallError::interrupted(reason);
         let refusal = CallError::Invalid { reason: reason.to_string() };
-        for mut caller in self.new_calls {
+        for mut waiter in self.new_calls {
             if let Some(refused) = refused {
-                caller.refuse_single(refused, &refusal, &interrupted);
+                waiter.refuse_single(refused, &refusal, &interrupted);
             }
-            caller.fail(&interrupted);
+            waiter.fail(&interrupted);
         }
         for Waiting { for_sequence: retried_call, request, .. } in self.retries {
             let error = if Some(retried_call) == refused { &refusal } else { &interrupted };

@@ -65,7 +65,7 @@ struct Block<T> {
     /// The values that have arrived. Each caller takes its own.
     values: Vec<Option<T>>,
     /// The errors of the calls that follow the values.
-    errors: Vec<FailedRun>,
+    errors: Vec<FailedCalls>,
     /// The threads that wait, each with the index of its call.
     threads: Vec<(usize, Thread)>,
     tasks: Option<Tasks>,
@@ -75,7 +75,7 @@ struct Block<T> {
 }
 
 /// Consecutive calls of a block that have failed with the same error.
-struct FailedRun {
+struct FailedCalls {
     /// The index after the last of these calls.
     end: usize,
     error: CallError,
@@ -83,7 +83,7 @@ struct FailedRun {
 
 impl<T> Block<T> {
     fn has_outcome(&self, index: usize) -> bool {
-        index < self.values.len() || self.errors.last().is_some_and(|run| index < run.end)
+        index < self.values.len() || self.errors.last().is_some_and(|failed| index < failed.end)
     }
 
     #[inline]
@@ -92,8 +92,8 @@ impl<T> Block<T> {
             let value = slot.take()?;
             return Some(Ok(Answer::new(self.first_sequence + index as Sequence, value)));
         }
-        let run = self.errors.iter().find(|run| index < run.end)?;
-        Some(Err(run.error.clone()))
+        let failed = self.errors.iter().find(|failed| index < failed.end)?;
+        Some(Err(failed.error.clone()))
     }
 }
 
@@ -164,7 +164,7 @@ impl<T> Promise<T> {
         let requested_end = self.settled_calls.saturating_add(calls);
         let end = requested_end.min(self.added_calls);
         let failed_calls = end - self.settled_calls;
-        self.settle(failed_calls, |block| block.errors.push(FailedRun { end, error }));
+        self.settle(failed_calls, |block| block.errors.push(FailedCalls { end, error }));
     }
 
     pub(crate) fn fail_remaining(&mut self, error: CallError) {

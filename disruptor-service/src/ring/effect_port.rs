@@ -14,9 +14,9 @@ use crate::base::sync::lock;
 use crate::handler::follow_up::FollowUpCall;
 use crate::stored::cause::Cause;
 
-/// The follow-up calls of an effect that aren't committed yet. This is unrelated to a channel's outbox.
+/// The follow-up calls of an effect that aren't committed yet.
 #[derive(Default)]
-pub(crate) struct Outbox {
+pub(crate) struct FollowUpQueue {
     pub(crate) calls: VecDeque<FollowUpCall>,
     /// The effect has run for every call below this sequence.
     finished: Sequence,
@@ -24,7 +24,7 @@ pub(crate) struct Outbox {
     pub(crate) last_logged_cause: Option<Cause>,
 }
 
-impl Outbox {
+impl FollowUpQueue {
     /// Returns how far the effect's position may move without the risk of losing a follow-up.
     fn safe_position(&self) -> Sequence {
         match self.calls.front() {
@@ -47,7 +47,7 @@ pub(crate) struct EffectPort {
     pub(crate) is_unknown_to_leader: Flag,
     /// The effect's last error. The error stops the service only if the stage's `on_error` policy says so.
     pub(crate) error: Mutex<Option<Failure>>,
-    pub(crate) outbox: Mutex<Outbox>,
+    pub(crate) queue: Mutex<FollowUpQueue>,
 }
 
 impl EffectPort {
@@ -58,7 +58,7 @@ impl EffectPort {
             unstored_position: AtomicI64::new(0),
             is_unknown_to_leader: Flag::default(),
             error: Mutex::default(),
-            outbox: Mutex::default(),
+            queue: Mutex::default(),
         }
     }
 
@@ -77,7 +77,7 @@ impl EffectPort {
     }
 
     pub(crate) fn are_follow_ups_committed(&self) -> bool {
-        lock(&self.outbox).calls.is_empty()
+        lock(&self.queue).calls.is_empty()
     }
 
     /// Queues new follow-up calls, and notes that the effect has handled every entry below `finished`. The
@@ -87,18 +87,18 @@ impl EffectPort {
         calls: impl IntoIterator<Item = FollowUpCall>,
         finished: Sequence,
     ) {
-        self.change_outbox(|outbox| {
-            outbox.calls.extend(calls);
-            outbox.finished = outbox.finished.max(finished);
+        self.change_queue(|queue| {
+            queue.calls.extend(calls);
+            queue.finished = queue.finished.max(finished);
         });
     }
 
-    /// Changes the outbox of follow-up calls, and then moves the effect's position as far as the outbox
+    /// Changes the queue of follow-up calls, and then moves the effect's position as far as the queue
     /// allows.
-    pub(crate) fn change_outbox<T>(&self, change: impl FnOnce(&mut Outbox) -> T) -> T {
-        let mut outbox = lock(&self.outbox);
-        let result = change(&mut outbox);
-        self.advance(outbox.safe_position());
+    pub(crate) fn change_queue<T>(&self, change: impl FnOnce(&mut FollowUpQueue) -> T) -> T {
+        let mut queue = lock(&self.queue);
+        let result = change(&mut queue);
+        self.advance(queue.safe_position());
         result
     }
 

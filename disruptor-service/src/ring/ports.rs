@@ -112,7 +112,7 @@ pub(crate) trait Peers: Any + Send + Sync {
     }
 }
 
-/// An owned [`Record`](crate::stored::entry::Record).
+/// An owned [`HashRecord`](crate::stored::entry::HashRecord).
 #[derive(Default)]
 pub(crate) struct QueuedRecord {
     pub(crate) bytes: Vec<u8>,

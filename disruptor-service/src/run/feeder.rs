@@ -740,10 +740,10 @@ impl<D: Declaration> Feeder<D> {
     fn note_follow_up(&self, effect: u64, cause: Cause) {
         // This build may not have the effect.
         let Some(index) = self.effect_origins.iter().position(|origin| *origin == effect) else { return };
-        let mut outbox = lock(&self.handle.ports.effects[index].outbox);
-        // Two runs may share this outbox. The slower run must not lower `last_logged_cause`.
-        if outbox.last_logged_cause.is_none_or(|last_logged| cause > last_logged) {
-            outbox.last_logged_cause = Some(cause);
+        let mut queue = lock(&self.handle.ports.effects[index].queue);
+        // Two runs may share this queue. The slower run must not lower `last_logged_cause`.
+        if queue.last_logged_cause.is_none_or(|last_logged| cause > last_logged) {
+            queue.last_logged_cause = Some(cause);
         }
     }
 

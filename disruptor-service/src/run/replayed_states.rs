@@ -66,7 +66,7 @@ pub(super) struct Replayer {
 }
 
 /// The run that a replay repeats, and how far.
-pub(super) struct Target<'a, D: Declaration> {
+pub(super) struct ReplayGoal<'a, D: Declaration> {
     pub(super) shared: &'a Shared<D>,
     pub(super) handle: &'a RunHandle,
     pub(super) log: &'a Stream,
@@ -74,7 +74,7 @@ pub(super) struct Target<'a, D: Declaration> {
     pub(super) digest: Digest,
 }
 
-impl<D: Declaration> Target<'_, D> {
+impl<D: Declaration> ReplayGoal<'_, D> {
     fn ensure_running(&self) -> Result<(), ReplayError> {
         let is_ending = self.handle.ports.is_stopping.get() || self.shared.is_stopping();
         if is_ending { Err(ReplayError::RunIsEnding) } else { Ok(()) }
@@ -89,16 +89,16 @@ impl Replayer {
         self.baselines.push(baseline);
     }
 
-    /// Replays the log up to `target.next` on a new thread with a large stack, and returns the resulting
+    /// Replays the log up to `goal.next` on a new thread with a large stack, and returns the resulting
     /// state of each worker.
     pub(super) fn states<D: Declaration>(
         &self,
-        target: &Target<'_, D>,
+        goal: &ReplayGoal<'_, D>,
     ) -> Result<Vec<FrozenState>, ReplayError> {
         // A replay runs all stages, so the guard names none.
         let no_stage = "";
-        let guard = target.shared.signals.guard(no_stage);
-        let guarded_replay = || match guard.run_snapshot_code(|| self.replay(target)) {
+        let guard = goal.shared.signals.guard(no_stage);
+        let guarded_replay = || match guard.run_snapshot_code(|| self.replay(goal)) {
             Ok(replayed) => replayed,
             // The replay has panicked, or `guard` has refused to run it because replays have crashed the
             // process too often. The caller then clones the live states instead, so that a crash can be
@@ -108,31 +108,31 @@ impl Replayer {
         run_on_large_stack(format!("{}/replay", D::NAME), guarded_replay)
     }
 
-    /// Loads earlier states into fresh stages, applies the log's entries from there up to `target.next`, and
+    /// Loads earlier states into fresh stages, applies the log's entries from there up to `goal.next`, and
     /// returns the workers' states.
-    fn replay<D: Declaration>(&self, target: &Target<'_, D>) -> Result<Vec<FrozenState>, ReplayError> {
-        let (baseline, snapshot) = self.load_baseline(target.log)?;
-        target.ensure_running()?;
-        let mut machine = self.fresh_stages(target, baseline.next, snapshot)?;
+    fn replay<D: Declaration>(&self, goal: &ReplayGoal<'_, D>) -> Result<Vec<FrozenState>, ReplayError> {
+        let (baseline, snapshot) = self.load_baseline(goal.log)?;
+        goal.ensure_running()?;
+        let mut machine = self.fresh_stages(goal, baseline.next, snapshot)?;
 
         let mut digest = baseline.digest;
-        let mut entries = target.log.consumer(Start::At(baseline.next));
-        let replayed_entries = &target.handle.ports.replayed_entries;
-        while machine.next_sequence() < target.next {
-            target.ensure_running()?;
+        let mut entries = goal.log.consumer(Start::At(baseline.next));
+        let replayed_entries = &goal.handle.ports.replayed_entries;
+        while machine.next_sequence() < goal.next {
+            goal.ensure_running()?;
             // Show progress, so that a caller that waits for the new snapshot doesn't time out.
             replayed_entries.set(replayed_entries.get() + 1);
             apply_next_entry(&mut machine, &mut entries, &mut digest)?;
         }
-        assert_eq!(machine.next_sequence(), target.next, "a snapshot follows its own entry");
+        assert_eq!(machine.next_sequence(), goal.next, "a snapshot follows its own entry");
 
         // If the results differ from those of the live stages, the states may differ too.
-        if digest != target.digest {
+        if digest != goal.digest {
             return Err(ReplayError::Failed(format!(
                 "the calls from sequence {} to {} have other results the second time, so a handler isn't \
                  deterministic",
                 baseline.next,
-                target.next - 1
+                goal.next - 1
             )));
         }
         Ok(machine.freeze()?)
@@ -142,11 +142,11 @@ impl Replayer {
     /// entry that they will handle is `first`.
     fn fresh_stages<D: Declaration>(
         &self,
-        target: &Target<'_, D>,
+        goal: &ReplayGoal<'_, D>,
         first: Sequence,
         snapshot: Option<Snapshot>,
     ) -> Result<Machine<D>, Failure> {
-        let manifest = lock(&target.handle.watch).planned.clone();
+        let manifest = lock(&goal.handle.watch).planned.clone();
         let decisions = self.decisions.clone();
         // `resharded` is empty, because `snapshot` has the states exactly as the live workers had them.
         let basis = Basis {
@@ -157,8 +157,8 @@ impl Replayer {
             limits: self.limits,
             checks_fields: false,
         };
-        let recipe = lock(&target.shared.recipe);
-        Machine::repeating(&recipe, &target.shared.config, snapshot, basis, target.next)
+        let recipe = lock(&goal.shared.recipe);
+        Machine::repeating(&recipe, &goal.shared.config, snapshot, basis, goal.next)
     }
 
     /// Returns the newest of the `baselines` from which a replay can start, with the snapshot to load.

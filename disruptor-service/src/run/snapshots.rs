@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use disruptor_engine::{Receipt, Stream};
 use disruptor_journal::Sequence;
 
-use super::replayed_states::{Baseline, ReplayError, Replayer, Target};
+use super::replayed_states::{Baseline, ReplayError, ReplayGoal, Replayer};
 use super::shared::{RunHandle, Shared};
 use crate::base::declaration::Declaration;
 use crate::base::failure::Failure;
@@ -323,9 +323,9 @@ impl<D: Declaration> SnapshotWriter<D> {
     /// Computes the states for a snapshot by replaying the log up to `next`. The replay must arrive at
     /// `digest`, the live run's hash of the calls' results.
     fn replay(&self, next: Sequence, digest: Digest) -> Result<Vec<FrozenState>, Unsaved> {
-        let target = Target { shared: &self.shared, handle: &self.handle, log: &self.log, next, digest };
+        let goal = ReplayGoal { shared: &self.shared, handle: &self.handle, log: &self.log, next, digest };
         self.handle.ports.is_replaying.set(true);
-        let states = self.replayer.states(&target);
+        let states = self.replayer.states(&goal);
         self.handle.ports.is_replaying.set(false);
         // Wake whoever waits for the replay to end, such as the supervisor of a service that is stopping.
         self.shared.signals.supervisor.wake();
@@ -357,7 +357,7 @@ impl<D: Declaration> SnapshotWriter<D> {
         if is_in_separate_run && effect.position() < next {
             return true;
         }
-        let uncommitted = lock(&effect.outbox);
+        let uncommitted = lock(&effect.queue);
         uncommitted.calls.front().is_some_and(|follow_up| follow_up.cause.sequence < next)
     }
 

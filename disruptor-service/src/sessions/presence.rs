@@ -4,7 +4,7 @@
 //! in the log says so.
 
 use super::leader::{Leader, Presence};
-use super::table::{Record, Sessions};
+use super::table::{SessionRecord, Sessions};
 use crate::base::identity::Caller;
 use crate::base::session::{CloseReason, Session};
 use crate::stored::entry::SessionEntry;
@@ -49,7 +49,7 @@ pub(super) enum Verdict {
     Closed(Ending),
 }
 
-impl Record {
+impl SessionRecord {
     /// Describes the end of this session to a client that has received this many messages.
     pub(super) fn ending(&self, reason: CloseReason, received: u64) -> Ending {
         // After `Lost`, `received` may count messages that this replica's log lacks. It then can't be
@@ -179,7 +179,7 @@ impl Sessions {
     }
 
     /// Returns the session's record, if this connection still has the session.
-    pub(super) fn attached(&mut self, session: Session, connection: u64) -> Option<&mut Record> {
+    pub(super) fn attached(&mut self, session: Session, connection: u64) -> Option<&mut SessionRecord> {
         self.records.get_mut(&session).filter(|record| record.presence == Presence::Connected(connection))
     }
 

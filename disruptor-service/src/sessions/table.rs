@@ -56,7 +56,7 @@ pub(crate) enum Change {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Record {
+pub(super) struct SessionRecord {
     pub(super) client: u128,
     pub(super) caller: Option<Caller>,
     /// The number of acknowledged messages, and the time of the last one.
@@ -80,7 +80,7 @@ pub(super) struct Closed {
     time: u64,
 }
 
-impl Record {
+impl SessionRecord {
     fn new(client: u128, caller: Option<Caller>) -> Self {
         Self {
             client,
@@ -151,7 +151,7 @@ impl Record {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
     /// The open and the recently closed sessions.
-    pub(super) records: BTreeMap<Session, Record>,
+    pub(super) records: BTreeMap<Session, SessionRecord>,
     /// The latest session of each client.
     pub(super) by_client: HashMap<u128, Session>,
     pub(super) open_count_by_caller: HashMap<Caller, usize>,
@@ -200,7 +200,7 @@ impl Sessions {
         match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
             Change::Open(client, caller) => {
                 let session = Session(sequence.cast_unsigned());
-                self.insert(session, Record::new(client, caller));
+                self.insert(session, SessionRecord::new(client, caller));
                 // The client's connection attaches only after this entry. If it never does, the session
                 // expires.
                 self.start_grace(session, time);
@@ -220,7 +220,7 @@ impl Sessions {
     }
 
     /// Adds a record, of a new session or from a snapshot, and updates the indexes and the total size.
-    fn insert(&mut self, session: Session, record: Record) {
+    fn insert(&mut self, session: Session, record: SessionRecord) {
         if record.closed.is_some() {
             self.closed_sessions.push_back(session);
         } else if let Some(caller) = &record.caller {
@@ -258,7 +258,7 @@ impl Sessions {
     /// Removes the sessions that have been closed for long, and the oldest closed ones if there are too many.
     fn forget_old_closed_sessions(&mut self, now: u64) {
         while let Some(&session) = self.closed_sessions.front() {
-            let Record { client, closed, .. } = self.records[&session];
+            let SessionRecord { client, closed, .. } = self.records[&session];
             let is_recent = closed.is_some_and(|closed| now.saturating_sub(closed.time) < CLOSED_KEPT_NANOS);
             let is_within_limit = self.closed_sessions.len() <= MAX_CLOSED_SESSIONS;
             if is_recent && is_within_limit {
@@ -388,7 +388,7 @@ impl Sessions {
         // Every message in the snapshot is from an entry below `next`, and may be sent at once.
         let mut sessions = Self { dropped_messages, released_below: next, ..Self::default() };
         while !fields.0.is_empty() {
-            let (session, record) = Record::decode(&mut fields)?;
+            let (session, record) = SessionRecord::decode(&mut fields)?;
             sessions.insert(session, record);
         }
         // `insert` has filled `closed_sessions` in the order of the ids. Sort it by closing time, so that the

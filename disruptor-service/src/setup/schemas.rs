@@ -13,16 +13,16 @@ use serde_json::Value;
 
 use super::builder::Builder;
 use crate::base::declaration::Declaration;
-use crate::stored::contract::{Codec, History, RAW_INPUT, Rollback, StoredSchema, StoredType};
+use crate::stored::contract::{Codec, RAW_INPUT, Rollback, StoredSchema, StoredType, TypeHistory};
 
 /// The key of a contract's file under which the types are.
 const SHAPES: &str = "shapes";
 
 /// Reads the types that a contract's file records. A missing file records none, nor does one without shapes.
-fn read_history(file: &Path) -> Result<History, String> {
+fn read_history(file: &Path) -> Result<TypeHistory, String> {
     let text = match fs::read_to_string(file) {
         Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(History::default()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(TypeHistory::default()),
         // The file isn't UTF-8.
         Err(error) if error.kind() == ErrorKind::InvalidData => return Err(damaged(&error)),
         Err(error) => return Err(format!("the file can't be read: {error}")),
@@ -30,7 +30,9 @@ fn read_history(file: &Path) -> Result<History, String> {
     // An editor may have added a byte order mark.
     let file: BTreeMap<String, Value> =
         serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|error| damaged(&error))?;
-    file.get(SHAPES).map_or(Ok(History::default()), History::deserialize).map_err(|error| damaged(&error))
+    file.get(SHAPES)
+        .map_or(Ok(TypeHistory::default()), TypeHistory::deserialize)
+        .map_err(|error| damaged(&error))
 }
 
 fn damaged(error: &dyn std::fmt::Display) -> String {

@@ -33,7 +33,7 @@ use crate::ring::parts::Part;
 use crate::ring::ports::Ports;
 use crate::stored::answered::{Answered, AnsweredFile};
 use crate::stored::codec::{encode_and_check_reply, encode_reply};
-use crate::stored::entry::{Entry, Record};
+use crate::stored::entry::{Entry, HashRecord};
 use crate::stored::hashes::{self, Hashes, MAX_RECORD_ENTRIES};
 use crate::stored::outputs::{MAX_KEPT_BYTES, Output, OutputWriter, Recipient};
 use crate::stored::replies::Replies;
@@ -75,13 +75,13 @@ pub(crate) struct Setup<R> {
 
 /// The encoded outputs of a worker.
 #[derive(Clone, Default)]
-struct Inbox {
+struct WorkerOutputs {
     bytes: Vec<u8>,
     /// The offset of the first output that hasn't been collected.
     offset: usize,
 }
 
-impl Inbox {
+impl WorkerOutputs {
     #[inline]
     fn uncollected(&self) -> &[u8] {
         &self.bytes[self.offset..]
@@ -105,7 +105,7 @@ impl Inbox {
     }
 }
 
-/// The fields of a collector that outputs go to, borrowed apart from its inboxes.
+/// The fields of a collector that outputs go to, borrowed apart from `worker_outputs`.
 struct Recipients<'a, R> {
     setup: &'a mut Setup<R>,
     ports: &'a Ports,
@@ -167,8 +167,8 @@ pub struct Collector<D: Declaration> {
     first_awaited: Sequence,
     hashes: Hashes,
     /// For each worker.
-    inboxes: Vec<Inbox>,
-    /// The lowest sequence among the outputs in `inboxes`.
+    worker_outputs: Vec<WorkerOutputs>,
+    /// The lowest sequence among the outputs in `worker_outputs`.
     next_entry_with_outputs: Sequence,
     is_in_batch: bool,
     /// True in a [side run](crate::ring::side_run), which answers no calls and writes no outputs.
@@ -203,7 +203,7 @@ impl<D: Declaration> Collector<D> {
             unsent_ranges: Vec::new(),
             first_awaited: Sequence::MAX,
             hashes: Hashes::new(setup.first, setup.replays_from),
-            inboxes: vec![Inbox::default(); ports.workers.len()],
+            worker_outputs: vec![WorkerOutputs::default(); ports.workers.len()],
             next_entry_with_outputs: Sequence::MAX,
             is_in_batch: false,
             is_side_run: false,
@@ -265,17 +265,17 @@ impl<D: Declaration> Collector<D> {
         // other calls.
         self.callers.fail_lost();
         self.first_awaited = self.callers.first_awaited();
-        self.fill_inboxes();
+        self.fetch_worker_outputs();
     }
 
     #[inline]
-    fn fill_inboxes(&mut self) {
+    fn fetch_worker_outputs(&mut self) {
         self.next_entry_with_outputs = Sequence::MAX;
-        for (inbox, worker) in self.inboxes.iter_mut().zip(&self.ports.workers) {
-            inbox.remove_collected();
+        for (of_worker, worker) in self.worker_outputs.iter_mut().zip(&self.ports.workers) {
+            of_worker.remove_collected();
             let mut new_outputs = lock(&worker.outputs);
-            inbox.append(&mut new_outputs);
-            if let Some((first, _)) = Output::decode(inbox.uncollected()) {
+            of_worker.append(&mut new_outputs);
+            if let Some((first, _)) = Output::decode(of_worker.uncollected()) {
                 self.next_entry_with_outputs = self.next_entry_with_outputs.min(first.sequence);
             }
         }
@@ -388,21 +388,20 @@ impl<D: Declaration> Collector<D> {
         let Self { setup, ports, hashes, has_touched_sessions, has_sent_to_service, .. } = self;
         let mut recipients = Recipients { setup, ports, hashes, has_touched_sessions, has_sent_to_service };
         self.next_entry_with_outputs = Sequence::MAX;
-        // Each worker has one inbox. Visit them in a fixed order, so that every replay writes the outputs in
-        // the same order.
-        for inbox in &mut self.inboxes {
-            while let Some((output, length)) = Output::decode(inbox.uncollected()) {
+        // Visit the workers in a fixed order, so that every replay writes the outputs in the same order.
+        for of_worker in &mut self.worker_outputs {
+            while let Some((output, length)) = Output::decode(of_worker.uncollected()) {
                 if output.sequence > sequence {
-                    // The rest of this inbox belongs to later entries.
+                    // This worker's other outputs belong to later entries.
                     self.next_entry_with_outputs = self.next_entry_with_outputs.min(output.sequence);
                     break;
                 }
                 // A `Schedule` output schedules or cancels a call. `deliver` adds it to a separate hash.
                 if output.recipient != Recipient::Schedule {
-                    hash = hashes::add(hash, &inbox.uncollected()[..length]);
+                    hash = hashes::add(hash, &of_worker.uncollected()[..length]);
                 }
                 recipients.deliver(output, sequence, time);
-                inbox.offset += length;
+                of_worker.offset += length;
             }
         }
         hash
@@ -468,7 +467,7 @@ impl<D: Declaration> Collector<D> {
     fn compare_with_leader(&mut self, sequence: Sequence) -> Result<(), Failure> {
         // The slot doesn't hold the hashes. They wait in `hash_records`, in the order of the log.
         let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
-        self.hashes.verify(sequence, Record { bytes: &record.bytes, schedule_hash: record.schedule_hash })
+        self.hashes.verify(sequence, HashRecord { bytes: &record.bytes, schedule_hash: record.schedule_hash })
     }
 
     /// Fails if this replica may have stored outputs that result from a skipped call. `mismatches` are the
@@ -730,7 +729,7 @@ impl<D: Declaration> Collector<D> {
         let gate = &self.setup.gate;
         let max_entries = self.max_record_entries();
         while self.hashes.unrecorded_count() >= min_entries {
-            let append = |record: Record<'_>| {
+            let append = |record: HashRecord<'_>| {
                 let appended = gate.append(Entry::Hashes(record));
                 appended.map(|receipt| self.last_record = Some(receipt)).is_ok()
             };

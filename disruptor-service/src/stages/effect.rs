@@ -82,7 +82,7 @@ pub struct Effect<D: Declaration> {
     /// The operator's decisions to skip a failure in this stage.
     pub(crate) skipped_failures: Vec<(Sequence, FailureKind)>,
     pub(crate) follow_up: FollowUp<D::Input>,
-    /// True once the handler has made a follow-up call. From then on, the port's outbox moves the position.
+    /// True once the handler has made a follow-up call. From then on, the port's queue moves the position.
     pub(crate) has_followed_up: bool,
 }
 

@@ -304,7 +304,7 @@ impl<D: Declaration> Machine<D> {
     pub(crate) fn take_follow_ups(&self) -> Vec<(Origin, Vec<u8>)> {
         let mut calls = Vec::new();
         for (port, effect) in self.ports.effects.iter().zip(self.manifest.effects()) {
-            let taken = port.change_outbox(|outbox| std::mem::take(&mut outbox.calls));
+            let taken = port.change_queue(|queue| std::mem::take(&mut queue.calls));
             for call in taken {
                 let origin = Origin::Effect(origin_of(&effect.id), call.cause);
                 calls.push((origin, call.input));

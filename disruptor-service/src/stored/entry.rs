@@ -62,7 +62,7 @@ pub(crate) enum Entry<'a> {
     /// Advances the time, so that timers fire while no calls arrive.
     Tick,
     /// The hashes that the leader computed for the replies and outputs of earlier entries.
-    Hashes(Record<'a>),
+    Hashes(HashRecord<'a>),
     /// Makes every replica take a snapshot at the same sequence.
     Snapshot,
     SnapshotHash(SnapshotHash),
@@ -77,7 +77,7 @@ pub(crate) enum Entry<'a> {
 
 /// The leader's hashes for a range of entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Record<'a> {
+pub(crate) struct HashRecord<'a> {
     pub(crate) bytes: &'a [u8],
     /// Covers which calls the entries have scheduled or cancelled, and for when. A worker's time waits for
     /// its scheduled calls, so a build that expected other calls would give the logged ones other times.
@@ -244,7 +244,7 @@ impl<'a> Entry<'a> {
         match event.kind() {
             Some(MESSAGE) => Self::decode_message(payload, event.causation()?, key?),
             // This kind reuses the event's `version` field to store `schedule_hash`.
-            Some(HASHES) => Some(Self::Hashes(Record { bytes: payload, schedule_hash: event.version() })),
+            Some(HASHES) => Some(Self::Hashes(HashRecord { bytes: payload, schedule_hash: event.version() })),
             Some(kind) if kind.starts_with(PREFIX) => Self::decode_internal(kind, payload, client),
             _ => Some(Self::decode_call(event, client)),
         }
@@ -364,7 +364,7 @@ impl<'a> Entry<'a> {
     }
 
     /// Returns the kind and the payload of the entry's event. The writer must set the event's other fields,
-    /// which hold the caller, the origin and `Record::schedule_hash`.
+    /// which hold the caller, the origin and `HashRecord::schedule_hash`.
     pub(crate) fn encode(&self) -> (Option<&'static str>, Vec<u8>) {
         match *self {
             Self::Call { input, origin: Origin::Message(_), .. } => (Some(MESSAGE), input.to_vec()),

@@ -9,7 +9,7 @@ use disruptor_journal::Sequence;
 use twox_hash::XxHash64;
 
 use super::answered::Answered;
-use super::entry::{Record, SnapshotHash};
+use super::entry::{HashRecord, SnapshotHash};
 use crate::base::failure::{Failure, FailureKind};
 
 /// The maximum number of entries that one record of hashes covers.
@@ -159,12 +159,16 @@ impl Hashes {
 
     /// Packs the hashes of up to `max_entries` unrecorded entries into a record, and passes that to `write`.
     /// Returns whether `write` succeeded. If it didn't, the entries stay unrecorded.
-    pub(crate) fn write_next(&mut self, max_entries: usize, write: impl FnOnce(Record<'_>) -> bool) -> bool {
+    pub(crate) fn write_next(
+        &mut self,
+        max_entries: usize,
+        write: impl FnOnce(HashRecord<'_>) -> bool,
+    ) -> bool {
         let from = self.first_unrecorded();
         let to = from + self.unrecorded_count().min(max_entries) as Sequence;
         let bytes = self.encode_record(from..to);
         let schedule_hash = Some(self.schedule_hash(from..to));
-        let is_written = write(Record { bytes: &bytes, schedule_hash });
+        let is_written = write(HashRecord { bytes: &bytes, schedule_hash });
         if is_written {
             self.written_below = to;
         }
@@ -189,7 +193,7 @@ impl Hashes {
 
     /// Fails if the leader's hashes in `record` differ from this replica's. `sequence` is the record's own
     /// place in the log.
-    pub(crate) fn verify(&mut self, sequence: Sequence, record: Record<'_>) -> Result<(), Failure> {
+    pub(crate) fn verify(&mut self, sequence: Sequence, record: HashRecord<'_>) -> Result<(), Failure> {
         // A record that is too short to decode has no hashes to compare.
         let Some(leader) = LeaderHashes::decode(record) else { return Ok(()) };
         let comparison = self.compare(sequence, &leader);
@@ -283,7 +287,7 @@ struct LeaderHashes<'a> {
 }
 
 impl<'a> LeaderHashes<'a> {
-    fn decode(record: Record<'a>) -> Option<Self> {
+    fn decode(record: HashRecord<'a>) -> Option<Self> {
         let mut fields = Fields(record.bytes);
         let from = fields.i64()?;
         let combined = fields.u64()?;
@@ -364,7 +368,7 @@ mod tests {
     }
 
     fn verify(hashes: &mut Hashes, bytes: &[u8]) -> Result<(), Failure> {
-        hashes.verify(99, Record { bytes, schedule_hash: None })
+        hashes.verify(99, HashRecord { bytes, schedule_hash: None })
     }
 
     #[test]

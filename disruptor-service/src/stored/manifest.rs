@@ -11,7 +11,7 @@ use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 use serde::{Deserialize, Serialize};
 
-use super::contract::History;
+use super::contract::TypeHistory;
 use super::source::Source;
 use crate::base::declaration::{StageInfo, StageKind};
 use crate::base::failure::{Failure, FailureKind};
@@ -54,8 +54,8 @@ pub(crate) struct Manifest {
     /// keep more in its states than the old one, and each replica began with that when it was upgraded.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(crate) build_from: Sequence,
-    #[serde(default, skip_serializing_if = "History::is_empty")]
-    pub(crate) shapes: History,
+    #[serde(default, skip_serializing_if = "TypeHistory::is_empty")]
+    pub(crate) shapes: TypeHistory,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) partition: Option<Partition>,
     /// How many partitions each target has, if it has any.
@@ -129,7 +129,7 @@ impl Manifest {
             messages_from: 0,
             build: 0,
             build_from: 0,
-            shapes: History::default(),
+            shapes: TypeHistory::default(),
             partition: None,
             target_partitions: BTreeMap::new(),
         }

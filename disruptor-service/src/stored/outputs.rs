@@ -54,7 +54,7 @@ pub(crate) enum Recipient<'a> {
     Session(Session),
     Service(&'a str),
     /// The payload describes a call that was scheduled or cancelled. It is only
-    /// [hashed](crate::stored::entry::Record::schedule_hash).
+    /// [hashed](crate::stored::entry::HashRecord::schedule_hash).
     Schedule,
 }
 

@@ -81,9 +81,9 @@ fn is_candidate(other: &Standing, own: &Standing) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::formats::types::{Ballot, History, Id, Member};
+    use crate::raft::formats::types::{Ballot, HistoryId, Id, Member};
 
-    const HISTORY: History = History { cluster: 7, generation: 0, fork: 1 };
+    const HISTORY: HistoryId = HistoryId { cluster: 7, generation: 0, fork: 1 };
 
     fn voter(replica: u64, index: u64) -> Standing {
         let history = Some(HISTORY);
@@ -135,11 +135,11 @@ mod tests {
         let leader = |history| [Standing { is_leader: true, history: Some(history), ..voter(2, 0) }];
         let own = voter(1, 5);
         let blank = Standing::default();
-        assert_eq!(step(&own, &leader(History { generation: 1, ..HISTORY }), false), Step::Forget);
-        for other in [History { fork: 2, ..HISTORY }, History { cluster: 8, generation: 1, fork: 1 }] {
+        assert_eq!(step(&own, &leader(HistoryId { generation: 1, ..HISTORY }), false), Step::Forget);
+        for other in [HistoryId { fork: 2, ..HISTORY }, HistoryId { cluster: 8, generation: 1, fork: 1 }] {
             assert_eq!(step(&own, &leader(other), false), Step::Stuck);
         }
-        assert_eq!(step(&blank, &leader(History { cluster: 8, ..HISTORY }), false), Step::Stuck);
+        assert_eq!(step(&blank, &leader(HistoryId { cluster: 8, ..HISTORY }), false), Step::Stuck);
         assert!(matches!(step(&blank, &leader(HISTORY), false), Step::Follow(_)));
         assert_eq!((step(&blank, &[voter(2, 0)], true), step(&blank, &[], true)), (Step::Stuck, Step::Found));
     }

@@ -125,7 +125,7 @@ pub(crate) fn comes_from_nats(all: &[Standing]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::formats::types::{History, Id};
+    use crate::raft::formats::types::{HistoryId, Id};
     use crate::replication::replica_file::ReplicaFile;
 
     #[test]
@@ -175,7 +175,7 @@ mod tests {
         let blank = replica(1, Past::Nothing, 0);
         let local = replica(2, Past::Local, 0);
         let others = [replica(3, Past::Nothing, 0)];
-        let past = Past::Raft(History::begin(1, 0));
+        let past = Past::Raft(HistoryId::begin(1, 0));
         assert_eq!(
             (step(&blank, &[], census), step(&blank, &others, census)),
             (Step::LacksResponses(1), Step::Together)
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn the_best_survivor_has_every_committed_event_and_then_the_latest_log() {
-        let history = Some(History::begin(1, 0));
+        let history = Some(HistoryId::begin(1, 0));
         let logged = |replica, term, end| Standing {
             replica,
             history,
@@ -222,7 +222,7 @@ mod tests {
         let choose = |generation, forgetful_end| {
             let intact = Standing {
                 replica: 1,
-                history: Some(History::begin(1, generation)),
+                history: Some(HistoryId::begin(1, generation)),
                 last: Some(Id { term: 1, leader: 1, index: 9 }),
                 committed: 10,
                 end: 10,

@@ -5,7 +5,7 @@ use std::ops::Range;
 use disruptor_engine::Sequence;
 
 use crate::raft::formats::message::Standing;
-use crate::raft::formats::types::{Applied, History};
+use crate::raft::formats::types::{Applied, HistoryId};
 
 /// Returns the sequence up to which other replicas must fill a gap in the events. Returns `None` if Raft's
 /// log still has the `lost` events, and all later ones. `is_at_end` says that nothing intact follows the gap.
@@ -25,7 +25,7 @@ pub(crate) fn fill_end(lost: Range<Sequence>, is_at_end: bool, checkpoint: &Appl
 /// - is ready to serve
 /// - has the history `own`, or a later one
 /// - has a majority of its voters among the `others`
-pub(crate) fn is_dispensable(own: Option<History>, others: &[Standing]) -> bool {
+pub(crate) fn is_dispensable(own: Option<HistoryId>, others: &[Standing]) -> bool {
     let continues = |leader: &Standing| {
         leader.history.zip(own).is_none_or(|(theirs, own)| theirs == own || theirs.supersedes(own))
     };
@@ -63,19 +63,19 @@ mod tests {
 
     #[test]
     fn a_replica_gives_up_its_vote_only_for_an_intact_leader_with_a_majority() {
-        let history = Some(History::begin(1, 0));
+        let history = Some(HistoryId::begin(1, 0));
         let voter = Standing { history, is_voter: true, is_ready: true, voters: 3, ..Standing::default() };
         let leader = Standing { is_leader: true, ..voter.clone() };
         assert!(is_dispensable(history, &[leader.clone(), voter.clone()]));
         assert!(!is_dispensable(history, std::slice::from_ref(&leader)));
         assert!(!is_dispensable(history, &[voter.clone(), voter.clone()]));
         assert!(!is_dispensable(history, &[Standing { is_ready: false, ..leader.clone() }, voter.clone()]));
-        assert!(!is_dispensable(Some(History::begin(2, 0)), &[leader, voter]));
+        assert!(!is_dispensable(Some(HistoryId::begin(2, 0)), &[leader, voter]));
     }
 
     #[test]
     fn a_leader_has_no_majority_by_its_claim_or_with_a_voter_in_doubt() {
-        let history = Some(History::begin(1, 0));
+        let history = Some(HistoryId::begin(1, 0));
         let voter = Standing { history, is_voter: true, is_ready: true, voters: 3, ..Standing::default() };
         let leader = Standing { is_leader: true, ..voter.clone() };
         let copy = Standing { is_in_doubt: true, ..voter.clone() };

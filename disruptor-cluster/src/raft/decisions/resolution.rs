@@ -103,11 +103,11 @@ fn is_majority(voters: &[&Standing]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::formats::types::{History, Member};
+    use crate::raft::formats::types::{HistoryId, Member};
 
     /// Returns the reports of the first `count` of a group's `voters`. The last of those leads.
     fn reports(count: usize, voters: usize) -> Vec<Standing> {
-        let history = Some(History::begin(1, 0));
+        let history = Some(HistoryId::begin(1, 0));
         let report = |index| Standing {
             member: Member { name: format!("n{index}"), ..Member::default() },
             history,
@@ -163,7 +163,7 @@ mod tests {
     #[test]
     fn a_rival_is_not_replaced_while_the_chosen_side_has_later_events() {
         let mut standings = reports(5, 4);
-        standings[4].history = Some(History::begin(1, 1));
+        standings[4].history = Some(HistoryId::begin(1, 1));
         standings[4].committed = 9;
         assert_eq!(decide(&standings, 5, false), Resolution::BeginHistory);
         standings[1].committed = 1;
@@ -174,7 +174,7 @@ mod tests {
     fn a_group_without_a_working_leader_or_with_a_rival_gets_a_new_history() {
         let mut standings = reports(3, 3);
         assert_eq!(decide(&standings, 3, false), Resolution::BeginHistory);
-        standings[1].history = Some(History::begin(1, 1));
+        standings[1].history = Some(HistoryId::begin(1, 1));
         assert_eq!(decide(&standings, 3, true), Resolution::BeginHistory);
     }
 }

@@ -5,7 +5,7 @@
 
 use super::voters::MIN_VOTERS;
 use crate::raft::formats::message::Standing;
-use crate::raft::formats::types::{History, Key};
+use crate::raft::formats::types::{HistoryId, Key};
 
 /// A replica whose history competes with this replica's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,14 +20,14 @@ pub(crate) fn find_rival(key: &Key, own: &Standing, others: &[Standing]) -> Opti
     let history = own.history?;
     let rivals = others.iter().filter(|other| !other.is_in_doubt && is_rival(other, history));
     let largest = rivals.max_by_key(|rival| rival.voters)?;
-    // The side with more voters wins. A stray cluster must not stop a healthy one, so in a tie, this side stops
-    // only if it has too few voters to survive the loss of a server.
+    // The side with more voters wins. A stray cluster must not stop a healthy one, so in a tie, this side
+    // stops only if it has too few voters to survive the loss of a server.
     let prevails = largest.voters > own.voters || largest.voters == own.voters && own.voters < MIN_VOTERS;
     Some(Rival { alert: alert_about(largest, key, history), prevails })
 }
 
 /// Returns the alert that tells the operator what to do about `rival`.
-fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
+fn alert_about(rival: &Standing, key: &Key, own: HistoryId) -> String {
     let name = &rival.member.name;
     if rival.history.is_some_and(|theirs| theirs.cluster != own.cluster) {
         format!(
@@ -44,7 +44,7 @@ fn alert_about(rival: &Standing, key: &Key, own: History) -> String {
     }
 }
 
-fn is_rival(other: &Standing, own: History) -> bool {
+fn is_rival(other: &Standing, own: HistoryId) -> bool {
     let Some(theirs) = other.history else { return false };
     if theirs.cluster != own.cluster {
         // `other` is a rival once it has applied entries, even if it isn't a leader. Its cluster has its own
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn the_smaller_side_stops_and_so_do_two_equal_sides_that_are_too_small() {
         let side = |cluster, generation, fork, voters| Standing {
-            history: Some(History { cluster, generation, fork }),
+            history: Some(HistoryId { cluster, generation, fork }),
             voters,
             is_leader: true,
             has_applied: true,

@@ -4,7 +4,7 @@ use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
 use super::message::Past;
-use super::types::{Applied, Ballot, DiskId, History, ReplicaId};
+use super::types::{Applied, Ballot, DiskId, HistoryId, ReplicaId};
 
 /// Records the entries that a restart needn't read: the stream's files have everything in `applied`, and the
 /// log has the rest.
@@ -14,7 +14,7 @@ pub(crate) struct Checkpoint {
     pub(crate) disk: DiskId,
     /// The birth times of the node's directory and of the replica's, which reveal a copy.
     pub(crate) births: [Option<u64>; 2],
-    pub(crate) history: Option<History>,
+    pub(crate) history: Option<HistoryId>,
     pub(crate) past: Past,
     pub(crate) vote: Option<Ballot>,
     pub(crate) applied: Applied,
@@ -24,7 +24,7 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     /// Returns the history that the replica has joined, or else the one from which its stored events come.
-    pub(crate) fn known_history(&self) -> Option<History> {
+    pub(crate) fn known_history(&self) -> Option<HistoryId> {
         self.history.or(self.past.history())
     }
 

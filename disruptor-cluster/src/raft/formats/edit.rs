@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::types::{History, Key, Member, ReplicaId};
+use super::types::{HistoryId, Key, Member, ReplicaId};
 use crate::listing::Listing;
 
 #[derive(Serialize, Deserialize)]
@@ -34,6 +34,6 @@ pub(crate) enum Edit {
 /// How a group begins.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Founding {
-    pub(crate) history: History,
+    pub(crate) history: HistoryId,
     pub(crate) voters: BTreeMap<ReplicaId, Member>,
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use disruptor_engine::Sequence;
 use serde::{Deserialize, Serialize};
 
-use super::types::{Applied, Ballot, DiskId, Events, History, Id, Key, Member, ReplicaId, StoredEntry};
+use super::types::{Applied, Ballot, DiskId, Events, HistoryId, Id, Key, Member, ReplicaId, StoredEntry};
 use crate::replication::consumers::ConsumerProgress;
 use crate::replication::replica_file::NatsRank;
 
@@ -16,11 +16,11 @@ use crate::replication::replica_file::NatsRank;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// A call to a replica, from one with this history.
-    Group(Key, Option<History>, Call),
+    Group(Key, Option<HistoryId>, Rpc),
     /// See [`Cluster::request`](crate::Cluster::request).
     Application(Bytes),
     /// A request of a damaged replica whose events belong to this history. The other one needn't be open.
-    Salvage(Key, History, Wanted),
+    Salvage(Key, HistoryId, Wanted),
     /// An operator recovers the group, so a replica that doesn't open must do without what is damaged.
     GiveUp(Key),
     /// The caller has led this term, and stands again once it has reopened its replica.
@@ -43,7 +43,7 @@ pub(crate) enum Wanted {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Call {
+pub(crate) enum Rpc {
     /// A message of Raft, which only the replica with this id may take.
     Raft(ReplicaId, Protocol),
     /// Asks for the replica's [`Standing`]. The first call of a search makes the replica look again, too.
@@ -164,7 +164,7 @@ pub(crate) struct Standing {
     pub(crate) replica: ReplicaId,
     pub(crate) member: Member,
     /// `None` until the replica has joined a group.
-    pub(crate) history: Option<History>,
+    pub(crate) history: Option<HistoryId>,
     pub(crate) past: Past,
     pub(crate) vote: Ballot,
     pub(crate) last: Option<Id>,
@@ -187,7 +187,7 @@ pub(crate) struct Standing {
 
 impl Standing {
     /// Returns the history that the replica has joined, or else the one from which its events come.
-    pub(crate) fn known_history(&self) -> Option<History> {
+    pub(crate) fn known_history(&self) -> Option<HistoryId> {
         self.history.or(self.past.history())
     }
 
@@ -222,11 +222,11 @@ pub(crate) enum Past {
     Local,
     /// A cluster on NATS wrote the stream, in a release up to c84ff104.
     Nats(NatsRank),
-    Raft(History),
+    Raft(HistoryId),
 }
 
 impl Past {
-    pub(crate) fn history(self) -> Option<History> {
+    pub(crate) fn history(self) -> Option<HistoryId> {
         if let Self::Raft(history) = self { Some(history) } else { None }
     }
 

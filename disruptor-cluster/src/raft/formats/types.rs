@@ -71,7 +71,7 @@ pub(crate) struct Member {
 
 /// Names a Raft log. Replicas of different histories never exchange votes or entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct History {
+pub(crate) struct HistoryId {
     pub(crate) cluster: u64,
     /// How often an operator has made one replica authoritative.
     pub(crate) generation: u64,
@@ -79,7 +79,7 @@ pub(crate) struct History {
     pub(crate) fork: u64,
 }
 
-impl History {
+impl HistoryId {
     pub(crate) fn begin(cluster: u64, generation: u64) -> Self {
         Self { cluster, generation, fork: fastrand::u64(..) }
     }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::node::Node;
 use super::replica::{Following, Replica, SUPERSEDED};
 use crate::raft::decisions::election::{Step, decide};
-use crate::raft::formats::message::Call;
+use crate::raft::formats::message::Rpc;
 use crate::raft::formats::types::{Ballot, Key};
 
 const SEARCH_DELAY: Duration = Duration::from_millis(5);
@@ -30,8 +30,8 @@ const IN_DOUBT: &str = "this server's data directory is a copy, so it votes only
 impl Replica {
     /// Looks for a leader and follows it, whenever this replica doesn't lead.
     pub(crate) async fn keep_following(self: Arc<Self>, node: Arc<Node>) {
-        // When openraft starts, it renews the last leader's lease, to protect reads that rely on a lease alone.
-        // There are none here.
+        // When openraft starts, it renews the last leader's lease, to protect reads that rely on a lease
+        // alone. There are none here.
         self.end_lease().await;
         loop {
             self.wait_until(|| self.leading().is_none()).await;
@@ -45,8 +45,8 @@ impl Replica {
         vote.is_won && vote != earlier
     }
 
-    /// Surveys the other replicas and takes one step, until this one leads, has followed a leader and lost it,
-    /// or is no longer in doubt.
+    /// Surveys the other replicas and takes one step, until this one leads, has followed a leader and lost
+    /// it, or is no longer in doubt.
     async fn search(&self, node: &Node) {
         let lease = self.endpoint.settings.lease;
         let mut survey_backoff = Backoff::new(SEARCH_DELAY, MAX_SEARCH_DELAY.max(self.turns.idle_interval()));
@@ -63,7 +63,7 @@ impl Replica {
             peers.mark_unchanged();
             let vote = self.vote();
             let asked_at = Instant::now();
-            let survey = Call::Survey { is_first: std::mem::take(&mut is_first) };
+            let survey = Rpc::Survey { is_first: std::mem::take(&mut is_first) };
             let others = self.endpoint.survey_with(&self.key, self.history(), survey).await;
             let own = self.standing();
             let members = self.members();

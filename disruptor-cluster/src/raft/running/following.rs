@@ -8,8 +8,8 @@ use openraft::raft::TransferLeaderRequest;
 use tokio::time::sleep;
 
 use super::replica::{Following, Order, Replica};
-use crate::raft::formats::message::{Call, Reply, Standing};
-use crate::raft::formats::types::History;
+use crate::raft::formats::message::{Reply, Rpc, Standing};
+use crate::raft::formats::types::HistoryId;
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::peers::Peer;
 
@@ -38,7 +38,7 @@ impl Replica {
 
     /// Whether the leader's events continue this replica's. They can differ even without a recovery: this
     /// replica may be a restored copy of the group's only voter.
-    async fn can_keep_events(&self, leader: &Peer, history: History) -> io::Result<bool> {
+    async fn can_keep_events(&self, leader: &Peer, history: HistoryId) -> io::Result<bool> {
         // The events in a former log are normally on the leader too, or were never committed. But a recovery
         // can drop acknowledged ones, whose results the application may still hold.
         let salvaged =
@@ -57,7 +57,7 @@ impl Replica {
         let mut reports = self.report.subscribe();
         // The leader holds each of these calls open until this replica lags.
         let mut tracking_end = pin!(async {
-            while let Ok(Reply::Sequence(latest)) = self.call(peer, Call::WatchLag(self.id)).await {
+            while let Ok(Reply::Sequence(latest)) = self.call(peer, Rpc::WatchLag(self.id)).await {
                 self.following.send_modify(|following| {
                     if let Following::Leader { end, .. } = following {
                         *end = latest;
@@ -74,7 +74,7 @@ impl Replica {
             let has_replied = known_view.is_some();
             tokio::select! {
                 biased;
-                reply = self.call(peer, Call::Watch(report, known_view)) => {
+                reply = self.call(peer, Rpc::Watch(report, known_view)) => {
                     let Ok(Reply::View(view, end)) = reply else { return has_replied };
                     known_view = Some(view);
                     let member = peer.member.clone();

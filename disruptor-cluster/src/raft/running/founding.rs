@@ -64,7 +64,10 @@ impl Replica {
             }
             if let Past::Nats(_) = self.past {
                 // A server that last voted on NATS may have the only copy of an event.
-                let file = node.site(&self.key)?.unblock(|site| ReplicaFile::read(&site.directory)).await?;
+                let file = node
+                    .replica_directory(&self.key)?
+                    .unblock(|replica_directory| ReplicaFile::read(&replica_directory.directory))
+                    .await?;
                 let voters = file.map(ReplicaFile::nats_voters).unwrap_or_default();
                 expected = expected.max(voters.len());
                 awaited.extend(voters);
@@ -174,7 +177,8 @@ impl Replica {
         ))
     }
 
-    /// Of the founders that respond, only one begins the log, so that the first election's votes aren't split.
+    /// Of the founders that respond, only one begins the log, so that the first election's votes aren't
+    /// split.
     async fn begin_if_chosen(&self, founding: &Founding, all: &[Standing]) -> io::Result<()> {
         let founders = all.iter().filter(|it| founding.voters.contains_key(&it.replica));
         let Some(chosen) = founders.max_by_key(|it| self.key.tie_breaker(it.member.disk)) else {

@@ -1,6 +1,7 @@
 //! Damage has two repairs. Neither erases anything.
 //!
-//! 1. **Fetch what is missing**: a gap in a journal, or a consumer's files. That loses nothing, so the replica
+//! 1. **Fetch what is missing**: a gap in a journal, or a consumer's files. That loses nothing, so the
+//! replica
 //!    keeps its vote, and it works between replicas that are all damaged.
 //! 2. **Move the replica aside**, and fetch it again. That costs the vote until the replica has caught up, so
 //!    it waits for an intact leader that has a majority without this replica.
@@ -21,7 +22,7 @@ use super::replica::{Order, Replica};
 use crate::raft::decisions::heal::{fill_end, is_dispensable};
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::{Reply, Request, Wanted};
-use crate::raft::storage::site::Site;
+use crate::raft::storage::replica_directory::ReplicaDirectory;
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::endpoint::Endpoint;
 use crate::raft::transport::link::decode_reply;
@@ -57,22 +58,32 @@ enum Cure {
 
 /// Repairs one replica.
 pub(crate) struct Healer {
-    site: Arc<Site>,
+    replica_directory: Arc<ReplicaDirectory>,
     endpoint: Arc<Endpoint>,
     unhealed: Unhealed,
     part: Part,
 }
 
 impl Healer {
-    pub(crate) fn new(site: Arc<Site>, endpoint: Arc<Endpoint>, unhealed: Unhealed) -> Self {
-        Self { part: Part::of(&site.directory, &unhealed.damage), site, endpoint, unhealed }
+    pub(crate) fn new(
+        replica_directory: Arc<ReplicaDirectory>,
+        endpoint: Arc<Endpoint>,
+        unhealed: Unhealed,
+    ) -> Self {
+        Self {
+            part: Part::of(&replica_directory.directory, &unhealed.damage),
+            replica_directory,
+            endpoint,
+            unhealed,
+        }
     }
 
-    /// Repairs the closed replica, and returns what was done, if anything. Fails if no repair is possible now.
+    /// Repairs the closed replica, and returns what was done, if anything. Fails if no repair is possible
+    /// now.
     pub(crate) async fn heal(&self) -> io::Result<Option<String>> {
         let deadline = Instant::now() + PATIENCE;
         loop {
-            let checkpoint = self.site.unblock(Site::read_checkpoint).await?;
+            let checkpoint = self.replica_directory.unblock(ReplicaDirectory::read_checkpoint).await?;
             if let Some(cure) = self.find_cure(&checkpoint).await? {
                 let done = self.apply(cure, checkpoint).await?;
                 let file = self.unhealed.damage.path.display();
@@ -98,7 +109,7 @@ impl Healer {
             if replica.leading().is_some() && started.elapsed() < PATIENCE {
                 continue;
             }
-            let is_due = match self.site.unblock(Site::read_checkpoint).await {
+            let is_due = match self.replica_directory.unblock(ReplicaDirectory::read_checkpoint).await {
                 Ok(checkpoint) => matches!(self.find_cure(&checkpoint).await, Ok(Some(_))),
                 // Reopening writes a new one.
                 Err(error) => error.kind() == io::ErrorKind::NotFound,
@@ -120,19 +131,20 @@ impl Healer {
             return Ok(None);
         }
         // The log of a new replica has all its data, unless it has begun to copy the leader's stream.
-        if checkpoint.is_blank() && !self.site.unblock(Site::is_mid_catch_up).await? {
+        if checkpoint.is_blank() && !self.replica_directory.unblock(ReplicaDirectory::is_mid_catch_up).await?
+        {
             return Ok(Some(Cure::DoWithout));
         }
         if found_at.elapsed() < PATIENCE {
             return Ok(None);
         }
-        let others = self.endpoint.survey(&self.site.key, checkpoint.history).await;
+        let others = self.endpoint.survey(&self.replica_directory.key, checkpoint.history).await;
         if is_dispensable(checkpoint.known_history(), &others) {
             return Ok(Some(Cure::MoveAside));
         }
         // A stream that opens can still serve the events after the damage.
         let serves_rest = *stream_opens && self.part == Part::Events;
-        Ok((self.site.may_drop_damage() && !serves_rest).then_some(Cure::DoWithout))
+        Ok((self.replica_directory.may_drop_damage() && !serves_rest).then_some(Cure::DoWithout))
     }
 
     /// Returns the repair that loses nothing, if the peers have what is missing.
@@ -140,9 +152,9 @@ impl Healer {
         if let Part::Consumer(name) = &self.part {
             return Ok(self.find_files(checkpoint, name.clone()).await);
         }
-        let Some(journal) = self.part.journal(&self.site.directory) else { return Ok(None) };
+        let Some(journal) = self.part.journal(&self.replica_directory.directory) else { return Ok(None) };
         let damage = self.unhealed.damage.clone();
-        let gap = match self.site.unblock(move |_| repair::find_gap(&journal, &damage)).await {
+        let gap = match self.replica_directory.unblock(move |_| repair::find_gap(&journal, &damage)).await {
             Ok(Some(gap)) => gap,
             Ok(None) => return Ok(self.unhealed.stream_opens.then_some(Cure::Nothing)),
             // Too little is left to tell which events it lacks.
@@ -183,7 +195,12 @@ impl Healer {
             }
         }
         let has_passed = self.unhealed.damage.is_read_error
-            && self.site.unblock(move |site| ConsumerFiles::read(&site.directory, &name).is_ok()).await;
+            && self
+                .replica_directory
+                .unblock(move |replica_directory| {
+                    ConsumerFiles::read(&replica_directory.directory, &name).is_ok()
+                })
+                .await;
         has_passed.then_some(Cure::Nothing)
     }
 
@@ -194,8 +211,8 @@ impl Healer {
         peer: &Arc<Peer>,
         after: Sequence,
     ) -> bool {
-        let journal = self.part.journal(&self.site.directory).expect("dead letters have one");
-        let own = self.site.unblock(move |_| repair::salvage_events(&journal, after)).await;
+        let journal = self.part.journal(&self.replica_directory.directory).expect("dead letters have one");
+        let own = self.replica_directory.unblock(move |_| repair::salvage_events(&journal, after)).await;
         let theirs = self.fetch(checkpoint, std::slice::from_ref(peer), after).await;
         // Each replica also gives a letter its own time.
         let payload = |page: &Batch| Some(Event::decode(after, page.get(after)?)?.payload().to_vec());
@@ -206,7 +223,8 @@ impl Healer {
 
     /// Only a peer with the same history supplies data.
     async fn ask(&self, checkpoint: &Checkpoint, peer: &Peer, wanted: Wanted) -> Option<Reply> {
-        let request = Request::Salvage(self.site.key.clone(), checkpoint.known_history()?, wanted);
+        let request =
+            Request::Salvage(self.replica_directory.key.clone(), checkpoint.known_history()?, wanted);
         let reply = async { self.endpoint.bulk_link(peer).await?.call(&request).raw().await };
         let reply = timeout(FETCH_TIMEOUT, reply).await.ok()?.ok()?;
         self.endpoint.world.unblock(move || decode_reply(&reply).ok()).await
@@ -233,37 +251,46 @@ impl Healer {
 
     /// Returns what was done, as the words after "this replica".
     async fn apply(&self, cure: Cure, checkpoint: Checkpoint) -> io::Result<Option<String>> {
-        let site = &self.site;
+        let replica_directory = &self.replica_directory;
         Ok(Some(match cure {
             Cure::Nothing => return Ok(None),
             Cure::Fill(gap, end, donors) => {
                 let start = gap.events().start;
-                let journal = self.part.journal(&site.directory).expect("only a journal has a gap");
-                let mut patch = site.unblock(move |_| repair::begin_patch(&journal, gap)).await?;
+                let journal =
+                    self.part.journal(&replica_directory.directory).expect("only a journal has a gap");
+                let mut patch =
+                    replica_directory.unblock(move |_| repair::begin_patch(&journal, gap)).await?;
                 while patch.next_sequence() < end {
                     // For an empty batch, `add_events` fails with an error that names the event.
                     let batch =
                         self.fetch(&checkpoint, &donors, patch.next_sequence()).await.unwrap_or_default();
-                    patch = site
+                    patch = replica_directory
                         .unblock(move |_| repair::add_events(&mut patch, &batch, end).map(|()| patch))
                         .await?;
                 }
-                site.unblock(move |_| patch.finish().map_err(io::Error::other)).await?;
+                replica_directory.unblock(move |_| patch.finish().map_err(io::Error::other)).await?;
                 let what = if self.part == Part::Events { "events" } else { "dead letters" };
                 format!("gets the lost {what} from {start} on again; it keeps the old file as *.cut")
             }
             Cure::Files(name, files) => {
-                site.unblock(move |site| files.write(&site.directory, &name).map_err(io::Error::other))
+                replica_directory
+                    .unblock(move |replica_directory| {
+                        files.write(&replica_directory.directory, &name).map_err(io::Error::other)
+                    })
                     .await?;
                 "has copied its directory from another server".to_owned()
             }
             Cure::MoveAside => {
-                let aside = site.unblock(|site| move_aside(&site.directory)).await?;
+                let aside = replica_directory
+                    .unblock(|replica_directory| move_aside(&replica_directory.directory))
+                    .await?;
                 format!("is fetched again; the old one is in {}", aside.display())
             }
             Cure::DoWithout => {
                 let part = self.part.clone();
-                site.unblock(move |site| site.do_without(&part, &checkpoint)).await?
+                replica_directory
+                    .unblock(move |replica_directory| replica_directory.do_without(&part, &checkpoint))
+                    .await?
             }
         }))
     }

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use super::node::Node;
 use super::replica::{Order, Replica};
 use crate::raft::formats::message::Standing;
-use crate::raft::formats::types::{History, Key};
-use crate::raft::storage::store::{Repair, Seed};
+use crate::raft::formats::types::{HistoryId, Key};
+use crate::raft::storage::store::{NewHistory, Repair};
 use crate::raft::transport::link::not_connected;
 
 /// How long a replica has to open again for a history that replaces another. A full or hung disk can delay
@@ -36,7 +36,7 @@ impl Replica {
         node: &Node,
         all: &[Standing],
         purpose: Purpose,
-    ) -> io::Result<History> {
+    ) -> io::Result<HistoryId> {
         let known = all.iter().find_map(Standing::known_history);
         let mut latest = all.iter().filter_map(Standing::generation).max().unwrap_or(0);
         let replaces = purpose == Purpose::Replace;
@@ -44,7 +44,7 @@ impl Replica {
             let cluster = node.cluster_id().or(known.map(|it| it.cluster)).ok_or_else(not_connected)?;
             // The list doesn't record a recovery's history, so the group is founded again if all replicas
             // lose their logs. A lost server may still return with that history, and must give way.
-            return Ok(History::begin(cluster, latest + u64::from(replaces || latest > 0)));
+            return Ok(HistoryId::begin(cluster, latest + u64::from(replaces || latest > 0)));
         }
         // The list keeps the cluster's id if it can, because new replicas follow only leaders with that id.
         let mut cluster = known.map(|it| it.cluster);
@@ -59,14 +59,14 @@ impl Replica {
             }
         }
         // A list that is founded again must not replace that of an absent server.
-        Ok(History::begin(cluster.unwrap_or_else(|| fastrand::u64(..)), latest + u64::from(replaces)))
+        Ok(HistoryId::begin(cluster.unwrap_or_else(|| fastrand::u64(..)), latest + u64::from(replaces)))
     }
 
     /// Orders this replica to reopen, and to continue its stream as the only voter of `history`.
-    pub(super) fn begin_alone(&self, history: History, all: &[Standing], deadline: Option<Instant>) {
+    pub(super) fn begin_alone(&self, history: HistoryId, all: &[Standing], deadline: Option<Instant>) {
         // Raft's terms continue from the last epoch on NATS.
         let term = all.iter().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0);
-        self.order(Order::Reopen(Repair::Seed(Seed { history, term, deadline })));
+        self.order(Order::Reopen(Repair::Seed(NewHistory { history, term, deadline })));
     }
 
     /// Begins a history that replaces all others. This doesn't wait for the change.

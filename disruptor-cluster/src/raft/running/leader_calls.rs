@@ -7,7 +7,7 @@ use disruptor_engine::Sequence;
 
 use super::node::Node;
 use super::replica::LEADER_TIMEOUT;
-use crate::raft::formats::message::{Call, Reply};
+use crate::raft::formats::message::{Reply, Rpc};
 use crate::raft::formats::types::Key;
 use crate::raft::transport::link::unexpected;
 
@@ -15,7 +15,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Node {
     /// Repeats a harmless call until it succeeds, and returns the sequence in the reply.
-    pub(crate) async fn call_leader(&self, key: &Key, call: impl Fn() -> Call) -> io::Result<Sequence> {
+    pub(crate) async fn call_leader(&self, key: &Key, call: impl Fn() -> Rpc) -> io::Result<Sequence> {
         let attempt = || async {
             let replica = self.replica(key)?;
             if replica.leading().is_some() {

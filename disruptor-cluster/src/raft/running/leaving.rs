@@ -71,9 +71,9 @@ impl Node {
             return Ok(());
         }
         // Leaving removes only the current replica. Once a predecessor has lost its vote in the list, each
-        // pipeline follows. A node without a site of the list has left already.
+        // pipeline follows. A node without a replica of the list has left already.
         let joining = async {
-            while self.site(&Key::LIST).is_ok()
+            while self.replica_directory(&Key::LIST).is_ok()
                 && !self.replica(&Key::LIST).is_ok_and(|list| list.has_joined())
             {
                 sleep(POLL_INTERVAL).await;

@@ -12,7 +12,7 @@ use super::node::Node;
 use super::replica::LEADER_TIMEOUT;
 use crate::listing::{List, Listing};
 use crate::raft::formats::edit::{Edit, Founding};
-use crate::raft::formats::message::Call;
+use crate::raft::formats::message::Rpc;
 use crate::raft::formats::types::Key;
 use crate::raft::storage::wal::closed;
 
@@ -21,7 +21,7 @@ const OPEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Node {
     /// Calls the list's leader, and reads this node's copy once that has all edits up to the leader's reply.
-    async fn call_and_read<T>(&self, call: impl Fn() -> Call, read: impl Fn(&Applied) -> T) -> io::Result<T> {
+    async fn call_and_read<T>(&self, call: impl Fn() -> Rpc, read: impl Fn(&Applied) -> T) -> io::Result<T> {
         let end = self.call_leader(&Key::LIST, call).await?;
         let reading = async {
             loop {
@@ -71,11 +71,11 @@ impl Node {
                 edit.len()
             )));
         }
-        self.call_and_read(|| Call::Publish(edit.clone()), read).await
+        self.call_and_read(|| Rpc::Publish(edit.clone()), read).await
     }
 
     pub(crate) async fn read_list(&self) -> io::Result<Arc<List>> {
-        self.call_and_read(|| Call::ReadIndex, |copy| Arc::clone(&copy.list)).await
+        self.call_and_read(|| Rpc::ReadIndex, |copy| Arc::clone(&copy.list)).await
     }
 
     /// Returns whether the list has `listing` afterwards. It doesn't if the name has changed since `read`.
@@ -95,7 +95,7 @@ impl Node {
     }
 
     pub(crate) async fn founding(&self, group: &Key) -> io::Result<Option<Founding>> {
-        self.call_and_read(|| Call::ReadIndex, |copy| copy.foundings.get(group).cloned()).await
+        self.call_and_read(|| Rpc::ReadIndex, |copy| copy.foundings.get(group).cloned()).await
     }
 
     /// Returns the founding that counts, which is another node's if that was recorded first.
@@ -118,7 +118,11 @@ impl Node {
     pub(super) async fn undeleted_groups(&self) -> Vec<Key> {
         drop(self.update_list().await);
         let list = Arc::clone(&self.list.copy().list);
-        lock(&self.sites).keys().filter(|key| !list.is_deleted(&key.name, key.id)).cloned().collect()
+        lock(&self.replica_directories)
+            .keys()
+            .filter(|key| !list.is_deleted(&key.name, key.id))
+            .cloned()
+            .collect()
     }
 
     /// Asks the list's leader to remove the voter or the remote standby with this name. Returns false if
@@ -133,6 +137,6 @@ impl Node {
             }
             return Ok(is_standby);
         }
-        self.call_leader(&Key::LIST, || Call::Remove(name.to_owned())).await.map(|_| true)
+        self.call_leader(&Key::LIST, || Rpc::Remove(name.to_owned())).await.map(|_| true)
     }
 }

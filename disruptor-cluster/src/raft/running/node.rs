@@ -15,7 +15,7 @@ use super::returns::ReturningLeaders;
 use super::turns::Turns;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::settings::RaftSettings;
-use crate::raft::storage::site::{Site, Storage};
+use crate::raft::storage::replica_directory::{ReplicaDirectory, Storage};
 use crate::raft::storage::wal::OpenLogs;
 use crate::raft::transport::endpoint::Endpoint;
 use crate::raft::world::World;
@@ -32,7 +32,7 @@ pub(crate) struct Node {
     pub(crate) leave_attempts: Mutex<usize>,
     pub(crate) replicas: Arc<Replicas>,
     /// Where each replica is stored, including the replicas that aren't open.
-    pub(crate) sites: Mutex<BTreeMap<Key, Weak<Site>>>,
+    pub(crate) replica_directories: Mutex<BTreeMap<Key, Weak<ReplicaDirectory>>>,
     pub(super) list: Arc<ListHost>,
     pub(crate) responder: Mutex<Option<Responder>>,
     /// Set once this node knows that the other site hasn't taken over.
@@ -98,7 +98,7 @@ impl Node {
             returning_leaders: ReturningLeaders::default(),
             leave_attempts: Mutex::default(),
             replicas,
-            sites: Mutex::default(),
+            replica_directories: Mutex::default(),
             list: Arc::default(),
             responder: Mutex::default(),
             may_elect: AtomicBool::new(false),
@@ -110,8 +110,8 @@ impl Node {
     }
 
     /// Returns where this node stores its replica of a group, whether or not the replica is open.
-    pub(crate) fn site(&self, key: &Key) -> io::Result<Arc<Site>> {
-        lock(&self.sites)
+    pub(crate) fn replica_directory(&self, key: &Key) -> io::Result<Arc<ReplicaDirectory>> {
+        lock(&self.replica_directories)
             .get(key)
             .and_then(Weak::upgrade)
             .ok_or_else(|| io::Error::other("there is no replica"))

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::node::Node;
-use crate::raft::formats::message::Call;
+use crate::raft::formats::message::Rpc;
 use crate::raft::formats::types::Key;
 
 /// How long reads wait for the round before theirs, which may be stuck on a leader that is gone.
@@ -58,7 +58,7 @@ impl Reads {
         while let Some(reads) = self.take(&key) {
             let (node, key) = (Arc::clone(&node), key.clone());
             let round = tokio::spawn(async move {
-                let committed = node.call_leader(&key, || Call::ReadIndex).await;
+                let committed = node.call_leader(&key, || Rpc::ReadIndex).await;
                 let (held, mut turns) = mpsc::channel(1);
                 for read in reads {
                     let _ = read.send(match &committed {

@@ -21,9 +21,9 @@ use super::replica::{Following, Phase};
 use crate::raft::decisions::founding::{best, check_best, comes_from_nats};
 use crate::raft::decisions::heal::has_leader_with_majority;
 use crate::raft::decisions::resolution::{Findings, Resolution};
-use crate::raft::formats::message::{Call, Reply, Request, Standing};
+use crate::raft::formats::message::{Reply, Request, Rpc, Standing};
 use crate::raft::formats::types::Key;
-use crate::raft::storage::site::HEALING_TIME;
+use crate::raft::storage::replica_directory::HEALING_TIME;
 use crate::raft::transport::link::decode_reply;
 
 /// How long the other nodes get to elect a leader without this one, before it acts.
@@ -194,7 +194,7 @@ impl Node {
     pub(crate) async fn recover(&self, lost: Option<&[String]>) -> io::Result<Vec<Recovered>> {
         let recovery = Recovery::new(self, lost).await?;
         let mut groups = recovery.surviving_groups().await?;
-        groups.retain(|key| self.site(key).is_ok());
+        groups.retain(|key| self.replica_directory(key).is_ok());
         let mut results = Vec::new();
         // The list's recovery gives the cluster its id, which each pipeline's history must contain.
         if self.cluster_id().is_none() && groups.remove(&Key::LIST) {
@@ -250,7 +250,7 @@ impl<'a> Recovery<'a> {
     /// Returns the standings of the open replicas on these nodes, and on this one. Those of another cluster
     /// are left out.
     async fn survey_on(&self, key: &Key, names: &BTreeSet<String>) -> io::Result<Vec<Standing>> {
-        let request = Request::Group(key.clone(), None, Call::Survey { is_first: false });
+        let request = Request::Group(key.clone(), None, Rpc::Survey { is_first: false });
         let replies = try_join_all(names.iter().map(|name| self.ask(name, &request))).await?;
         let own = self.node.replica(key).ok().map(|it| it.standing());
         let history = own.as_ref().and_then(|it| it.history);
@@ -312,8 +312,9 @@ impl<'a> Recovery<'a> {
         Some(self.node.list.copy().list.get(&key.name)?.servers.clone()).filter(|it| !it.is_empty())
     }
 
-    /// Returns a node that isn't among `all`, although it is this one, is one of `holders`, or may be a member.
-    /// Its replica can still open: it may not have started yet, or start empty once the list has a leader.
+    /// Returns a node that isn't among `all`, although it is this one, is one of `holders`, or may be a
+    /// member. Its replica can still open: it may not have started yet, or start empty once the list has a
+    /// leader.
     fn find_closed(&self, key: &Key, all: &[Standing], holders: &[&String]) -> Option<&String> {
         let members = self.node.replica(key).map(|it| it.members().all).unwrap_or_default();
         let servers = self.servers_of(key);
@@ -351,7 +352,7 @@ impl<'a> Recovery<'a> {
     /// Has the survivors open their replicas, even without their damaged parts, and returns the standings
     /// once they have had time for an election.
     async fn open_all(&self, key: &Key) -> io::Result<Vec<Standing>> {
-        self.node.site(key)?.allow_dropping_damage();
+        self.node.replica_directory(key)?.allow_dropping_damage();
         self.node.allow_elections();
         let accepted = self.ask_all(&Request::GiveUp(key.clone())).await?;
         let holders: Vec<_> = accepted.into_iter().map(|(name, _)| name).collect();
@@ -390,7 +391,7 @@ impl<'a> Recovery<'a> {
         if best.replica == own.id {
             own.resolve(self.node).await?;
         } else {
-            own.call(&*self.node.endpoint.peers.connected_by_disk(best.member.disk)?, Call::Resolve).await?;
+            own.call(&*self.node.endpoint.peers.connected_by_disk(best.member.disk)?, Rpc::Resolve).await?;
         }
         let replaced = all.iter().filter_map(Standing::generation).max();
         let has_begun = |now: &[Standing]| now.iter().any(|it| it.is_leader && it.generation() > replaced);
@@ -410,7 +411,7 @@ impl<'a> Recovery<'a> {
         // so that many damaged replicas don't add up to a long wait.
         let deadline = Instant::now() + ELECTION_TIME;
         for key in &self.surviving_groups().await? {
-            if self.node.site(key).is_err()
+            if self.node.replica_directory(key).is_err()
                 && self.servers_of(key).is_some_and(|it| !it.contains(self.own_name))
             {
                 // Its own servers plan its recovery.

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use super::turns::Turns;
 use crate::raft::decisions::rivals::Rival;
-use crate::raft::formats::message::{Call, Past, Report, Request, Standing, View};
-use crate::raft::formats::types::{Ballot, DiskId, History, Key, Member, Members, ReplicaId, Types};
+use crate::raft::formats::message::{Past, Report, Request, Rpc, Standing, View};
+use crate::raft::formats::types::{Ballot, DiskId, HistoryId, Key, Member, Members, ReplicaId, Types};
 use crate::raft::storage::machine::Machine;
 use crate::raft::storage::salvage::SalvagedEnd;
 use crate::raft::storage::store::Repair;
@@ -122,7 +122,7 @@ impl Replica {
         let _ = self.orders.send(order);
     }
 
-    pub(crate) fn history(&self) -> Option<History> {
+    pub(crate) fn history(&self) -> Option<HistoryId> {
         self.machine.log.state().history
     }
 
@@ -170,8 +170,8 @@ impl Replica {
     /// Whether the replica must stay out of Raft, because its disk may be a copy that lacks votes or entries.
     pub(crate) fn is_in_doubt(&self) -> bool {
         let Endpoint { identity, settings, .. } = &*self.endpoint;
-        // No other replica relies on a sole voter. But an old copy lacks the voters that have joined since, so
-        // the settings must name no peer, or an operator must have declared them lost.
+        // No other replica relies on a sole voter. But an old copy lacks the voters that have joined since,
+        // so the settings must name no peer, or an operator must have declared them lost.
         let is_sole_voter = || {
             (settings.expected_nodes() == 1 || identity.has_lost_peers())
                 && self.members().is_majority(|id| id == self.id)
@@ -222,7 +222,7 @@ impl Replica {
     }
 
     /// Sends a request to this group's replica on another node, and returns the pending reply.
-    pub(crate) fn call(&self, peer: &Peer, call: Call) -> Pending {
+    pub(crate) fn call(&self, peer: &Peer, call: Rpc) -> Pending {
         peer.link.call(&Request::Group(self.key.clone(), self.history(), call))
     }
 
@@ -247,7 +247,7 @@ impl Replica {
     pub(crate) async fn connect_for_copy(
         &self,
         disk: DiskId,
-        history: Option<History>,
+        history: Option<HistoryId>,
     ) -> io::Result<Origin> {
         let link = self.endpoint.bulk_link(&*self.endpoint.peers.connected_by_disk(disk)?).await?;
         Ok(Origin { link, key: self.key.clone(), history: history.ok_or_else(closed)? })

@@ -10,8 +10,8 @@ use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, V
 use super::node::Node;
 use super::replica::{Order, Replica, SUPERSEDED, not_leader};
 use crate::raft::decisions::conflict::{lacks_applied_events, lacks_committed_entry};
-use crate::raft::formats::message::{Call, Protocol, Reply, Request};
-use crate::raft::formats::types::{Applied, Ballot, History, Key, Member, next_index};
+use crate::raft::formats::message::{Protocol, Reply, Request, Rpc};
+use crate::raft::formats::types::{Applied, Ballot, HistoryId, Key, Member, next_index};
 use crate::raft::storage::store::Repair;
 use crate::raft::transport::connect::Incoming;
 use crate::raft::transport::link::{Link, unexpected};
@@ -48,14 +48,19 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
             // This tells the caller that the node serves no such requests.
             None => Reply::Done,
         },
-        // A damaged replica asks for data. `site` reads this replica's files, even if it isn't open.
-        Request::Salvage(key, history, wanted) => match node.site(&key) {
-            Ok(site) => return respond_from_disk(world, link, number, move || site.salvage(history, wanted)),
+        // A damaged replica asks for data. `replica_directory` reads this replica's files, even if it isn't
+        // open.
+        Request::Salvage(key, history, wanted) => match node.replica_directory(&key) {
+            Ok(replica_directory) => {
+                return respond_from_disk(world, link, number, move || {
+                    replica_directory.salvage(history, wanted)
+                });
+            }
             Err(error) => refusal(error),
         },
-        Request::GiveUp(key) => node.site(&key).map_or_else(refusal, |site| {
+        Request::GiveUp(key) => node.replica_directory(&key).map_or_else(refusal, |replica_directory| {
             node.allow_elections();
-            site.allow_dropping_damage();
+            replica_directory.allow_dropping_damage();
             Reply::Done
         }),
         // The caller was the leader in `term`, and is reopening its replica. Record that, so that the caller
@@ -74,7 +79,7 @@ pub(super) async fn respond(node: Arc<Node>, Incoming { caller, link, number, re
                 node.replica(&key).map_err(refusal).and_then(|it| it.admit_call(history, &call).map(|()| it));
             match (admitted, call) {
                 (Err(refused), _) => refused,
-                (Ok(replica), Call::Fetch(fetch)) => {
+                (Ok(replica), Rpc::Fetch(fetch)) => {
                     let machine = replica.machine.clone();
                     return respond_from_disk(world, link, number, move || machine.fetch(fetch));
                 }
@@ -101,20 +106,20 @@ fn respond_from_disk(
 
 impl Replica {
     /// Decides whether this replica takes a call from one with the history `theirs`. The error is the reply.
-    fn admit_call(&self, theirs: Option<History>, call: &Call) -> Result<(), Reply> {
+    fn admit_call(&self, theirs: Option<HistoryId>, call: &Rpc) -> Result<(), Reply> {
         let mut own = self.history();
         match (call, own.zip(theirs)) {
             // These ask for the history, and replace it.
-            (Call::Survey { .. } | Call::Resolve, _) => return Ok(()),
+            (Rpc::Survey { .. } | Rpc::Resolve, _) => return Ok(()),
             (_, Some((own, theirs))) if own.supersedes(theirs) => return Err(Reply::Superseded),
             (_, Some((own, theirs))) if theirs.supersedes(own) => {
                 self.order(SUPERSEDED);
                 return Err(refusal("the replica is about to join this history"));
             }
-            (Call::Raft(to, _), _) if *to != self.id => return Err(refusal("that replica no longer exists")),
-            (Call::Raft(..), _) if self.is_in_doubt() => return Err(refusal("the replica's disk is a copy")),
+            (Rpc::Raft(to, _), _) if *to != self.id => return Err(refusal("that replica no longer exists")),
+            (Rpc::Raft(..), _) if self.is_in_doubt() => return Err(refusal("the replica's disk is a copy")),
             // Only a group that has this replica as a member knows its id.
-            (Call::Raft(..), None) => own = own.or_else(|| Some(self.machine.log.adopt(theirs?))),
+            (Rpc::Raft(..), None) => own = own.or_else(|| Some(self.machine.log.adopt(theirs?))),
             _ => {}
         }
         if own.is_some() && own == theirs { Ok(()) } else { Err(refusal("the replica has another history")) }
@@ -124,10 +129,10 @@ impl Replica {
     ///
     /// The futures of rare calls are boxed. This function's future would otherwise be as large as the largest
     /// of them, even for an append.
-    pub(crate) async fn respond(&self, node: &Node, caller: &Member, call: Call) -> io::Result<Reply> {
+    pub(crate) async fn respond(&self, node: &Node, caller: &Member, call: Rpc) -> io::Result<Reply> {
         Ok(match call {
-            Call::Raft(_, message) => self.pass_to_raft(caller, message).await?,
-            Call::Survey { is_first } => {
+            Rpc::Raft(_, message) => self.pass_to_raft(caller, message).await?,
+            Rpc::Survey { is_first } => {
                 // `is_first` means that the caller has just begun to look for a leader. If this replica is
                 // looking too, it surveys the others again.
                 if is_first {
@@ -137,20 +142,20 @@ impl Replica {
             }
             // A follower's long poll. `last_view` is what the leader last told the follower, and the leader
             // replies once it has something different to tell.
-            Call::Watch(report, last_view) => Box::pin(self.hold_watch(caller, report, last_view)).await?,
-            Call::HandOver(to) => {
+            Rpc::Watch(report, last_view) => Box::pin(self.hold_watch(caller, report, last_view)).await?,
+            Rpc::HandOver(to) => {
                 self.order(Order::HandOver(to));
                 Reply::Done
             }
-            Call::ReadIndex => self.respond_to_read_index(node).await?,
-            Call::Resolve => Box::pin(self.resolve(node)).await.map(|()| Reply::Done)?,
+            Rpc::ReadIndex => self.respond_to_read_index(node).await?,
+            Rpc::Resolve => Box::pin(self.resolve(node)).await.map(|()| Reply::Done)?,
             // Appends an edit to the list of pipelines.
-            Call::Publish(event) => Reply::Sequence(Box::pin(node.list.publish(&event)).await?),
+            Rpc::Publish(event) => Reply::Sequence(Box::pin(node.list.publish(&event)).await?),
             // A long poll: the leader replies once `follower` falls behind.
-            Call::WatchLag(follower) => Box::pin(self.hold_lag_watch(follower)).await?,
-            Call::Remove(name) => Box::pin(self.remove_voter(&name)).await?,
+            Rpc::WatchLag(follower) => Box::pin(self.hold_lag_watch(follower)).await?,
+            Rpc::Remove(name) => Box::pin(self.remove_voter(&name)).await?,
             // A fetch from another node doesn't get here: the free function `respond` passes it to a job.
-            Call::Fetch(_) => return Err(unexpected()),
+            Rpc::Fetch(_) => return Err(unexpected()),
         })
     }
 
@@ -262,8 +267,9 @@ impl Replica {
                 }
             }
             Protocol::Vote { vote, last, is_transfer, is_pre_vote } => {
-                // A handover ends the leader's lease, during which openraft refuses to vote. But a replica that
-                // has reached the candidate's term follows a newer leader than the one that is handing over.
+                // A handover ends the leader's lease, during which openraft refuses to vote. But a replica
+                // that has reached the candidate's term follows a newer leader than the one that is handing
+                // over.
                 let own = self.vote();
                 let leadership_transfer_from = (is_transfer && own.term < vote.term).then(|| own.into());
                 let request = VoteRequest {

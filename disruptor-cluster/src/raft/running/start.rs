@@ -16,7 +16,7 @@ use super::node::Node;
 use super::respond::respond;
 use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;
-use crate::raft::storage::site::Site;
+use crate::raft::storage::replica_directory::ReplicaDirectory;
 use crate::raft::world::World;
 use crate::replication::{Host, Replication};
 
@@ -85,11 +85,17 @@ impl Node {
     ) -> Replication {
         let runtime = &self.endpoint.runtime;
         let (replication, commands, status_publisher) = Replication::new(runtime.clone());
-        // A `Site` says where the replica's files are. A recovery of the cluster finds the replicas through
-        // `sites`, even those that aren't open.
-        let site = Arc::new(Site::new(Arc::clone(&self.storage), key.clone(), directory.to_owned(), options));
-        lock(&self.sites).insert(key, Arc::downgrade(&site));
-        runtime.spawn(Group::new(Arc::clone(self), site, host, commands, status_publisher).run());
+        // A recovery of the cluster finds the replicas through `replica_directories`, even those that aren't
+        // open.
+        let replica_directory = Arc::new(ReplicaDirectory::new(
+            Arc::clone(&self.storage),
+            key.clone(),
+            directory.to_owned(),
+            options,
+        ));
+        lock(&self.replica_directories).insert(key, Arc::downgrade(&replica_directory));
+        runtime
+            .spawn(Group::new(Arc::clone(self), replica_directory, host, commands, status_publisher).run());
         replication
     }
 

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use super::replica::Replica;
 use crate::raft::formats::types::next_index;
 use crate::raft::storage::machine::Shared;
-use crate::raft::storage::site::Site;
+use crate::raft::storage::replica_directory::ReplicaDirectory;
 
 const TURN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -30,15 +30,19 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 
 impl Replica {
     /// `memory` accounts for the log's entries.
-    pub(crate) async fn keep_log_short(self: Arc<Self>, site: Arc<Site>, mut memory: Reservation) {
+    pub(crate) async fn keep_log_short(
+        self: Arc<Self>,
+        replica_directory: Arc<ReplicaDirectory>,
+        mut memory: Reservation,
+    ) {
         let id = self.id;
-        let mut site = Some(site);
+        let mut replica_directory = Some(replica_directory);
         loop {
             self.compact_until_quiet(&mut memory).await;
             // A recovery may need the events in the logs of former ids, until the replica votes again.
-            let site_to_clean = site.take_if(|_| self.members().is_voter(id));
+            let directory_to_clean = replica_directory.take_if(|_| self.members().is_voter(id));
             let suspend = move |machine: &Shared| {
-                site_to_clean.inspect(|site| site.remove_old_logs(id));
+                directory_to_clean.inspect(|replica_directory| replica_directory.remove_old_logs(id));
                 // An error leaves the log closed, which the next write reports.
                 let _ = machine.log.wal().suspend();
             };

@@ -1,4 +1,4 @@
-//! A leader's side of `Call::Watch` and `Call::WatchLag`, which it leaves unanswered until it has news.
+//! A leader's side of `Rpc::Watch` and `Rpc::WatchLag`, which it leaves unanswered until it has news.
 
 use std::io;
 use std::time::Duration;

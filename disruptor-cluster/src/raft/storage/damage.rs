@@ -5,12 +5,12 @@ use std::io;
 use disruptor_engine::files;
 use disruptor_journal::tools::Truncation;
 
-use super::site::Site;
+use super::replica_directory::ReplicaDirectory;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::replication::move_aside;
 use crate::replication::repair::{Part, is_loss};
 
-impl Site {
+impl ReplicaDirectory {
     /// Keeps as much as it can, because this replica may have more events than any other. Returns what was
     /// done, as the words after "this replica".
     pub(crate) fn do_without(&self, part: &Part, checkpoint: &Checkpoint) -> io::Result<String> {
@@ -36,7 +36,8 @@ impl Site {
         match Truncation::plan(&self.directory.join("journal"), None) {
             Ok(truncation) => {
                 let end = truncation.end();
-                // If this removes events that the checkpoint covers, `Site::open` gives the replica a new id.
+                // If this removes events that the checkpoint covers, `ReplicaDirectory::open` gives the
+                // replica a new id.
                 truncation.apply().map_err(io::Error::other)?;
                 Ok(format!("gets the events from {end} on again; it keeps the old ones as *.cut"))
             }

@@ -11,20 +11,20 @@ use std::{fs, io};
 use disruptor_engine::files;
 
 use crate::raft::formats::message::Past;
-use crate::raft::formats::types::History;
+use crate::raft::formats::types::HistoryId;
 use crate::replication::repair::is_broken_file;
 
 const PREFIX: &str = "history-";
 
-fn name_of(history: History) -> String {
-    let History { cluster, generation, fork } = history;
+fn name_of(history: HistoryId) -> String {
+    let HistoryId { cluster, generation, fork } = history;
     format!("{PREFIX}{cluster:016x}-{generation}-{fork:016x}")
 }
 
-fn parse(name: &str) -> Option<History> {
+fn parse(name: &str) -> Option<HistoryId> {
     let (cluster, rest) = name.strip_prefix(PREFIX)?.split_once('-')?;
     let (generation, fork) = rest.split_once('-')?;
-    Some(History {
+    Some(HistoryId {
         cluster: u64::from_str_radix(cluster, 16).ok()?,
         generation: generation.parse().ok()?,
         fork: u64::from_str_radix(fork, 16).ok()?,
@@ -32,7 +32,7 @@ fn parse(name: &str) -> Option<History> {
 }
 
 /// Returns the histories that are marked in Raft's directory. A crash in `write` can leave two.
-fn list(raft: &Path) -> io::Result<Vec<History>> {
+fn list(raft: &Path) -> io::Result<Vec<HistoryId>> {
     let names = fs::read_dir(raft)
         .and_then(|entries| entries.map(|it| Ok(it?.file_name())).collect::<io::Result<Vec<_>>>());
     match names {
@@ -42,7 +42,7 @@ fn list(raft: &Path) -> io::Result<Vec<History>> {
     }
 }
 
-pub(super) fn read(raft: &Path) -> io::Result<Option<History>> {
+pub(super) fn read(raft: &Path) -> io::Result<Option<HistoryId>> {
     Ok(list(raft)?.into_iter().max_by_key(|history| history.generation))
 }
 
@@ -67,7 +67,7 @@ mod tests {
     fn only_the_latest_history_of_a_recovery_is_marked() {
         let scratch = tempfile::tempdir().expect("a directory");
         let raft = scratch.path();
-        let [founded, first, second] = [0, 1, 2].map(|generation| History::begin(u64::MAX, generation));
+        let [founded, first, second] = [0, 1, 2].map(|generation| HistoryId::begin(u64::MAX, generation));
         assert_eq!(read(&raft.join("missing")).expect("it has no mark"), None);
 
         // A crash has left two marks, and an unfinished one.

@@ -37,7 +37,8 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_BOOTS: usize = 64;
 
 /// How far the pings of a running process may be ahead of its greeting. If they are further ahead, the
-/// process was resumed from a snapshot of its machine, or its greeting was [slow](Identity::has_overtaken).
+/// process was resumed from a snapshot of its machine, or its greeting was
+/// [slow](DiskIdentity::has_overtaken).
 const MAX_OVERTAKING_STAMPS: u64 = 4;
 
 /// A point in a disk's life, which advances about once a second. It is on the disk before a peer learns of
@@ -153,7 +154,7 @@ impl Stored {
     }
 }
 
-pub(crate) struct Identity {
+pub(crate) struct DiskIdentity {
     path: PathBuf,
     /// The directory's birth time now.
     pub(crate) birth: Option<u64>,
@@ -200,7 +201,7 @@ fn wait_for_lock(file: File) -> Result<File, TryLockError> {
     }
 }
 
-impl Identity {
+impl DiskIdentity {
     /// Creates and locks the node's directory, and stores the stamp of a new boot.
     pub(crate) fn open(directory: &Path, world: &dyn World) -> io::Result<Self> {
         files::create_directories(directory)?;

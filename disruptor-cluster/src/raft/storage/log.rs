@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use super::wal::{OpenLogs, Record, Wal, closed, entries_in, last_events_end};
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{
-    Ballot, Change, Entry, History, Id, LogId, StoredEntry, Types, Vote, content_bytes, next_index,
+    Ballot, Change, Entry, HistoryId, Id, LogId, StoredEntry, Types, Vote, content_bytes, next_index,
 };
 use crate::raft::world::World;
 
@@ -102,7 +102,7 @@ pub(crate) struct State {
     pub(crate) total_bytes: u64,
     pub(crate) purged: Option<Id>,
     pub(crate) vote: Option<Ballot>,
-    pub(crate) history: Option<History>,
+    pub(crate) history: Option<HistoryId>,
     pub(crate) committed: Option<Id>,
     /// Whether the next write records `committed`. It needs no sync of its own.
     has_new_commit: bool,
@@ -183,7 +183,7 @@ impl State {
 
     /// Empties the log, which then begins after `last`. That entry counts as committed. This writes nothing:
     /// the change reaches the disk with the next checkpoint.
-    pub(crate) fn begin_history(&mut self, history: History, vote: Ballot, last: Id) {
+    pub(crate) fn begin_history(&mut self, history: HistoryId, vote: Ballot, last: Id) {
         assert!(self.writing_since.is_none(), "a history begins before anything is written");
         *self = Self {
             history: Some(history),
@@ -340,7 +340,7 @@ impl Log {
 
     /// Sets the log's history, and starts writing that to the disk. If the log already has a history, it
     /// keeps that one. Returns the history in effect.
-    pub(crate) fn adopt(&self, history: History) -> History {
+    pub(crate) fn adopt(&self, history: HistoryId) -> HistoryId {
         let mut state = self.state();
         if let Some(own) = state.history {
             return own;
@@ -359,7 +359,7 @@ impl Log {
     /// Unlike [`adopt`](Self::adopt), this starts no write. The history must reach the disk together with the
     /// first entry, which names the members. Otherwise a crash could leave a history without members, and no
     /// replica could found the group any more.
-    pub(crate) fn adopt_with_first_entry(&self, history: History) -> History {
+    pub(crate) fn adopt_with_first_entry(&self, history: HistoryId) -> HistoryId {
         let mut state = self.state();
         if let Some(own) = state.history {
             return own;

@@ -9,7 +9,7 @@
 //! | `machine` | applies entries to the stream, and stores checkpoints |
 //! | `history_mark` | keeps the history of a recovery, in case the checkpoint is damaged |
 //! | `catch_up` | reads the stream for a replica that is behind, and writes what that one has fetched |
-//! | `site` | where a replica's files are, whether or not they are open |
+//! | `replica_directory` | where a replica's files are, whether or not they are open |
 //! | `salvage`, `damage` | reads what is intact in those files, and gives up what isn't |
 //! | `scrub` | checks them while they are open |
 //! | `store` | opens and closes them |
@@ -22,8 +22,8 @@ mod history_mark;
 pub(super) mod identity;
 pub(super) mod log;
 pub(super) mod machine;
+pub(super) mod replica_directory;
 pub(super) mod salvage;
 mod scrub;
-pub(super) mod site;
 pub(super) mod store;
 pub(super) mod wal;

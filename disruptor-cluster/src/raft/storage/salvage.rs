@@ -8,10 +8,12 @@ use disruptor_engine::Sequence;
 use disruptor_engine::replica::{Batch, ConsumerFiles};
 use sha2::{Digest, Sha256};
 
-use super::site::{Site, log_name};
+use super::replica_directory::{ReplicaDirectory, log_name};
 use super::wal::{self, Record};
 use crate::raft::formats::message::{Reply, Wanted};
-use crate::raft::formats::types::{Change, Content, Events, History, Id, ReplicaId, StoredEntry, next_index};
+use crate::raft::formats::types::{
+    Change, Content, Events, HistoryId, Id, ReplicaId, StoredEntry, next_index,
+};
 use crate::replication::repair;
 
 /// The events in a former log that continue a stream. Any of them may have been acknowledged.
@@ -38,10 +40,10 @@ impl SalvagedEnd {
     }
 }
 
-impl Site {
+impl ReplicaDirectory {
     /// Reads the data that another replica wants for repairing its own files. `history` is the id of that
     /// replica's Raft log, and must match this replica's.
-    pub(crate) fn salvage(&self, history: History, wanted: Wanted) -> io::Result<Reply> {
+    pub(crate) fn salvage(&self, history: HistoryId, wanted: Wanted) -> io::Result<Reply> {
         let checkpoint = self.read_checkpoint()?;
         if checkpoint.known_history() != Some(history) {
             return Err(io::Error::other("the replica has another history"));

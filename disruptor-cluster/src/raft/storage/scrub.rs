@@ -8,7 +8,7 @@ use disruptor_engine::{Sequence, lock};
 
 use super::log::Log;
 use super::machine::Shared;
-use super::site::Site;
+use super::replica_directory::ReplicaDirectory;
 use super::wal;
 use crate::replication::replica_file::ReplicaFile;
 
@@ -48,7 +48,7 @@ fn scrub_log(
     Ok(damage.is_some())
 }
 
-impl Site {
+impl ReplicaDirectory {
     /// Rewrites `replica.json` if it is damaged.
     ///
     /// The new file has the stream's id, which is all that a replica on Raft needs from it. It doesn't say

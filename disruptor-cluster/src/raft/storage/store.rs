@@ -19,12 +19,12 @@ use super::file::read_file;
 use super::history_mark;
 use super::log::Log;
 use super::machine::{Machine, Shared, State};
+use super::replica_directory::{ReplicaDirectory, Storage, log_name};
 use super::salvage::SalvagedEnd;
-use super::site::{Site, Storage, log_name};
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::message::Past;
 use crate::raft::formats::types::{
-    Applied, Ballot, DiskId, History, Id, Member, Members, ReplicaId, next_index,
+    Applied, Ballot, DiskId, HistoryId, Id, Member, Members, ReplicaId, next_index,
 };
 use crate::replication::replica_file::{NatsRank, RAFT_DIRECTORY, ReplicaFile};
 use crate::replication::{REPLICATE, is_blank, move_aside, try_moved_aside};
@@ -40,13 +40,13 @@ pub(crate) enum Repair {
     Forget(&'static str),
     /// The stream is moved aside, and an empty one begins at this sequence.
     ReplaceStream(Sequence),
-    Seed(Seed),
+    Seed(NewHistory),
 }
 
 /// A history that a replica begins as its only voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Seed {
-    pub(crate) history: History,
+pub(crate) struct NewHistory {
+    pub(crate) history: HistoryId,
     /// The history begins after this term.
     pub(crate) term: u64,
     /// Set if the history replaces another one. A replica that opens later doesn't begin it.
@@ -79,7 +79,7 @@ fn is_from_copy(stored: &Checkpoint, current: &Checkpoint) -> bool {
     let [stored_node_birth, stored_replica_birth] = stored.births;
     let [node_birth, replica_birth] = current.births;
     // Detect only a replica's directory that was copied without the node's directory around it. Copies of a
-    // whole node are left to `Identity`.
+    // whole node are left to `DiskIdentity`.
     let is_copied_alone = replica_birth != stored_replica_birth && node_birth == stored_node_birth;
     stored.disk != current.disk || is_copied_alone
 }
@@ -93,7 +93,7 @@ fn has_entries(directory: &Path) -> io::Result<bool> {
     }
 }
 
-impl Site {
+impl ReplicaDirectory {
     /// Carries out `repair`, and opens the replica's files. A directory that belongs to another pipeline with
     /// the same name is first moved aside. `report` gets the lines for the application's log.
     pub(crate) fn open(&self, repair: Repair, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
@@ -153,7 +153,7 @@ impl Site {
             reason = reason
                 .or(is_from_copy(&stored, &inferred).then_some("its directory is a copy, or was restored"));
             if reason.is_none() {
-                // If the node's whole directory may be a copy, `Identity` decides.
+                // If the node's whole directory may be a copy, `DiskIdentity` decides.
                 if std::mem::replace(&mut stored.births, births) != births {
                     self.write_checkpoint(&stored)?;
                 }
@@ -391,7 +391,8 @@ impl Site {
         if !prepared.directory.try_exists()? {
             return Ok(());
         }
-        // It has the only copy of the log, if that had moved already, and an operator has moved the old stream back.
+        // It has the only copy of the log, if that had moved already, and an operator has moved the old
+        // stream back.
         for moved_log in prepared.list_logs()? {
             let own_log = self.raft_directory().join(moved_log.file_name().expect("it was listed"));
             if !own_log.try_exists()? {
@@ -418,13 +419,13 @@ impl Site {
         files::rename(&prepared, &self.directory)
     }
 
-    /// Returns a site for the same replica in another directory.
+    /// Returns the same replica in another directory.
     fn in_directory(&self, directory: PathBuf) -> Self {
         Self::new(Arc::clone(&self.storage), self.key.clone(), directory, self.options.clone())
     }
 
-    /// Creates all files of an empty replica that begins at `first`, apart from its log. It has the id and the
-    /// vote of `old`.
+    /// Creates all files of an empty replica that begins at `first`, apart from its log. It has the id and
+    /// the vote of `old`.
     fn create_empty(&self, first: Sequence, old: &Checkpoint) -> io::Result<()> {
         ReplicaFile::create_if_missing(&self.directory, self.key.id)?;
         drop(self.options.clone().first_sequence(first).open(&self.directory).map_err(io::Error::other)?);
@@ -448,14 +449,14 @@ impl Store {
     /// is later than `term`.
     pub(crate) async fn seed(
         &self,
-        site: &Arc<Site>,
-        history: History,
+        replica_directory: &Arc<ReplicaDirectory>,
+        history: HistoryId,
         term: u64,
         node_name: &str,
     ) -> io::Result<()> {
         // Any entry in the old logs may have been acknowledged, so commit them all.
         if let Some(end_at_opening) = self.salvaged_end {
-            self.commit_salvaged_events(site, end_at_opening).await?;
+            self.commit_salvaged_events(replica_directory, end_at_opening).await?;
         }
         let entries: Vec<_> = self.machine.log.state().entries().cloned().collect();
         for entry in entries {
@@ -467,7 +468,7 @@ impl Store {
             let leader = self.replica;
             let term = term.max(log.vote.unwrap_or_default().term) + 1;
             let entry = Id { term, leader, index: next_index(log.last()) };
-            let member = Member { disk: site.storage.identity.id(), name: node_name.to_owned() };
+            let member = Member { disk: replica_directory.storage.identity.id(), name: node_name.to_owned() };
             let members = (Some(entry), Members::of_voters([(leader, member)].into()));
             let next = self.stream.committed();
             *self.machine.state() =
@@ -481,10 +482,16 @@ impl Store {
 
     /// Commits the events that continue the stream in the Raft logs of the replica's earlier ids.
     /// `end_at_opening` is where those events ended when the replica was opened.
-    async fn commit_salvaged_events(&self, site: &Arc<Site>, end_at_opening: SalvagedEnd) -> io::Result<()> {
+    async fn commit_salvaged_events(
+        &self,
+        replica_directory: &Arc<ReplicaDirectory>,
+        end_at_opening: SalvagedEnd,
+    ) -> io::Result<()> {
         let replica = self.replica;
         let committed = self.stream.committed();
-        let found = site.unblock(move |site| site.salvage_logs(replica, committed)).await?;
+        let found = replica_directory
+            .unblock(move |replica_directory| replica_directory.salvage_logs(replica, committed))
+            .await?;
         let salvaged = match found {
             Some(salvaged) if salvaged.end >= end_at_opening => salvaged,
             // Fewer events are readable now than at the opening. The cause might be a temporary read error

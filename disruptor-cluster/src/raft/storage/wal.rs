@@ -12,7 +12,7 @@ use disruptor_journal::tools::Patch;
 use disruptor_journal::{Check, Encoder, Error, Journal, Options, Reader, Retention, Sequence, Suspended};
 use serde::{Deserialize, Serialize};
 
-use crate::raft::formats::types::{Ballot, Change, Content, History, Id, StoredEntry, encode};
+use crate::raft::formats::types::{Ballot, Change, Content, HistoryId, Id, StoredEntry, encode};
 use crate::replication::repair::{is_loss, open_salvage};
 
 /// The flags of a record's first and last chunk.
@@ -51,7 +51,7 @@ pub(crate) enum Record {
     Truncate(Option<Id>),
     Committed(Id),
     /// The replica has joined this history.
-    History(History),
+    History(HistoryId),
 }
 
 pub(super) fn entries_in(records: &[Record]) -> impl DoubleEndedIterator<Item = &StoredEntry> {

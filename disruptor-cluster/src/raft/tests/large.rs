@@ -1,5 +1,5 @@
-//! Checks how a connection handles a large entry. Simulated time can't show a thread that is busy for too long,
-//! so these tests count its pauses, and hold up the jobs that must do its work.
+//! Checks how a connection handles a large entry. Simulated time can't show a thread that is busy for too
+//! long, so these tests count its pauses, and hold up the jobs that must do its work.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::machines::{Disk, Network};
-use crate::raft::formats::message::{Call, Protocol, Request};
+use crate::raft::formats::message::{Protocol, Request, Rpc};
 use crate::raft::formats::types::{
     Ballot, Change, Content, Events, Id, Key, LARGE_BYTES, StoredEntry, encode,
 };
@@ -38,7 +38,7 @@ fn append(batches: &[&Arc<Batch>]) -> Request {
     }
     let append =
         Protocol::Append { vote: Ballot::default(), previous: None, entries, committed: None, checked: 3..4 };
-    Request::Group(Key::new("orders", 1), None, Call::Raft(5, append))
+    Request::Group(Key::new("orders", 1), None, Rpc::Raft(5, append))
 }
 
 /// Polls a future that waits for nothing, and returns how often it has let other tasks run.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::machines::{Disk, Machine, Network, Weather};
 use crate::raft::RaftSettings;
-use crate::raft::formats::message::Call;
+use crate::raft::formats::message::Rpc;
 use crate::raft::formats::types::Key;
 use crate::raft::running::node::Node;
 use crate::replication::{Host, REPLICATE, Replication, Role};
@@ -98,7 +98,8 @@ impl Image {
         fs::write(path, bytes).expect("written");
     }
 
-    /// Appends an event to the stream, as a replica on NATS does in this epoch, whether or not it is committed.
+    /// Appends an event to the stream, as a replica on NATS does in this epoch, whether or not it is
+    /// committed.
     pub(super) fn append_on_nats(&self, epoch: u64, payload: &str) {
         let directory = self.directory.join("orders");
         let stream = options().open(&directory).expect("opened");
@@ -347,7 +348,7 @@ impl Servers {
         let model = Arc::clone(&self.model);
         let acknowledged = lock(&model).acknowledged;
         self.clients.spawn(async move {
-            if let Ok(end) = node.call_leader(&key(), || Call::ReadIndex).await {
+            if let Ok(end) = node.call_leader(&key(), || Rpc::ReadIndex).await {
                 assert!(end >= acknowledged, "a read sees {end} of {acknowledged} acknowledged events");
                 lock(&model).reads += 1;
             }

@@ -12,7 +12,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use super::machines::Disk;
 use super::seeded::{own_seed, run_again};
 use super::servers::{CONSUMER, Servers, consumer_of, key};
-use crate::raft::formats::message::{Call, Protocol, Reply};
+use crate::raft::formats::message::{Protocol, Reply, Rpc};
 use crate::raft::formats::types::{Ballot, Id, Key, Member};
 use crate::replication::Role;
 
@@ -323,7 +323,7 @@ fn a_late_handover_gets_no_vote_from_the_follower_of_a_newer_leader() {
         let is_granted = async |term| {
             let vote = Ballot { term, leader: u64::MAX, is_won: false };
             let message = Protocol::Vote { vote, last, is_transfer: true, is_pre_vote: false };
-            let reply = replica.respond(node, &Member::default(), Call::Raft(replica.id, message)).await;
+            let reply = replica.respond(node, &Member::default(), Rpc::Raft(replica.id, message)).await;
             matches!(reply, Ok(Reply::Voted { is_granted: true, .. }))
         };
         let term = replica.vote().term;

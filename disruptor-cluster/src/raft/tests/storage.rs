@@ -17,12 +17,12 @@ use super::machines::Network;
 use super::servers::{options, settings};
 use crate::raft::formats::message::Past;
 use crate::raft::formats::types::Key;
-use crate::raft::formats::types::{Change, Content, Events, History, Id, StoredEntry, Types};
+use crate::raft::formats::types::{Change, Content, Events, HistoryId, Id, StoredEntry, Types};
 use crate::raft::running::node::Node;
 use crate::raft::storage::dropped;
 use crate::raft::storage::log::Log;
 use crate::raft::storage::machine::Machine;
-use crate::raft::storage::site::{Site, log_name};
+use crate::raft::storage::replica_directory::{ReplicaDirectory, log_name};
 use crate::raft::storage::store::{Repair, Store};
 use crate::raft::storage::wal::{Record, Wal, find_damage};
 use crate::replication::repair::{find_gap, salvage_events};
@@ -44,10 +44,10 @@ impl TestNode {
         Self { _list, node, directory }
     }
 
-    /// Returns the site of a replica in this subdirectory.
-    fn site(&self, name: &str) -> Site {
+    /// Returns a replica in this subdirectory.
+    fn replica_directory(&self, name: &str) -> ReplicaDirectory {
         let storage = Arc::clone(&self.node.storage);
-        Site::new(storage, Key::new("stream", 1), self.directory.path().join(name), options())
+        ReplicaDirectory::new(storage, Key::new("stream", 1), self.directory.path().join(name), options())
     }
 }
 
@@ -59,8 +59,9 @@ impl StoreBuilder<Types, Log, Machine, Guard> for Builder {
     async fn build(&self) -> Result<(Guard, Log, Machine), StorageError<Types>> {
         let directory = tempfile::tempdir().expect("created");
         let storage = Arc::clone(&self.0.storage);
-        let site = Site::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
-        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        let replica_directory =
+            ReplicaDirectory::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
+        let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
         let machine = store.machine.clone();
         Ok(((store, directory), machine.log.clone(), machine))
     }
@@ -75,14 +76,14 @@ async fn the_storage_passes_the_suite_of_openraft() {
 #[tokio::test(start_paused = true)]
 async fn a_founder_that_stops_before_its_first_entry_has_no_history() {
     let node = TestNode::start();
-    let site = node.site("stream");
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
-    let history = History::begin(1, 0);
+    let replica_directory = node.replica_directory("stream");
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+    let history = HistoryId::begin(1, 0);
     assert_eq!(store.machine.log.adopt_with_first_entry(history), history);
     assert!(store.machine.log.state().writing_since.is_none());
     store.close(|| ());
 
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
     assert_eq!(store.machine.log.state().history, None);
     assert_eq!(store.past, Past::Nothing);
     store.close(|| ());
@@ -91,11 +92,11 @@ async fn a_founder_that_stops_before_its_first_entry_has_no_history() {
 #[tokio::test(start_paused = true)]
 async fn an_interrupted_restart_keeps_the_replicas_id() {
     let node = TestNode::start();
-    let site = node.site("stream");
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let replica_directory = node.replica_directory("stream");
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
     let replica = store.replica;
     store.close(|| ());
-    site.open(Repair::ReplaceStream(7), &mut drop).expect("restarted").close(|| ());
+    replica_directory.open(Repair::ReplaceStream(7), &mut drop).expect("restarted").close(|| ());
 
     fs::write(node.directory.path().join("stream.aside-9000000000.tar.gz"), b"").expect("written");
     for has_log_moved in [false, true] {
@@ -103,20 +104,20 @@ async fn an_interrupted_restart_keeps_the_replicas_id() {
         let old = node.directory.path().join("old");
         let next = old.join("raft/next");
         fs::create_dir_all(old.join("raft")).expect("created");
-        fs::rename(&site.directory, &next).expect("moved");
+        fs::rename(&replica_directory.directory, &next).expect("moved");
         if !has_log_moved {
             let log = log_name(replica);
             fs::rename(next.join("raft").join(&log), old.join("raft").join(&log)).expect("moved");
         }
-        fs::rename(&old, &site.directory).expect("moved");
-        move_aside(&site.directory).expect("moved");
+        fs::rename(&old, &replica_directory.directory).expect("moved");
+        move_aside(&replica_directory.directory).expect("moved");
         // A server creates the directory before it opens the replica.
-        fs::create_dir(&site.directory).expect("created");
+        fs::create_dir(&replica_directory.directory).expect("created");
 
         let mut lines = Vec::new();
-        let store = site.open(Repair::Nothing, &mut |line| lines.push(line)).expect("opened");
+        let store = replica_directory.open(Repair::Nothing, &mut |line| lines.push(line)).expect("opened");
         assert!(format!("{lines:?}").contains("finished an interrupted replacement"), "{lines:?}");
-        assert!(moved_aside(&site.directory).is_empty(), "the old stream was blank");
+        assert!(moved_aside(&replica_directory.directory).is_empty(), "the old stream was blank");
         assert_eq!(store.replica, replica);
         assert_eq!(store.stream.committed(), 7);
         store.close(|| ());
@@ -126,17 +127,18 @@ async fn an_interrupted_restart_keeps_the_replicas_id() {
 #[tokio::test(start_paused = true)]
 async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
     let node = TestNode::start();
-    let site = node.site("stream");
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let replica_directory = node.replica_directory("stream");
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
     let replica = store.replica;
     store.close(|| ());
 
     // The marker tells this log from a new one with the same name.
-    let log = site.raft_directory().join(log_name(replica));
+    let log = replica_directory.raft_directory().join(log_name(replica));
     fs::write(log.join("marker"), b"").expect("written");
-    let next = site.raft_directory().join("next");
-    let checkpoint = site.checkpoint_path();
-    let next_checkpoint = next.join(checkpoint.strip_prefix(&site.directory).expect("it is inside"));
+    let next = replica_directory.raft_directory().join("next");
+    let checkpoint = replica_directory.checkpoint_path();
+    let next_checkpoint =
+        next.join(checkpoint.strip_prefix(&replica_directory.directory).expect("it is inside"));
     for state in ["intact", "damaged", "missing"] {
         fs::create_dir_all(next.join("raft")).expect("created");
         if state != "missing" {
@@ -147,7 +149,7 @@ async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
         }
         fs::rename(&log, next.join("raft").join(log_name(replica))).expect("moved");
 
-        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
         assert_eq!(store.replica, replica, "the prepared checkpoint is {state}");
         assert!(log.join("marker").exists(), "the prepared checkpoint is {state}");
         assert!(!next.exists());
@@ -162,11 +164,12 @@ fn obstruct(path: &Path) {
 }
 
 /// Creates a replica that has the events 0 and 1 only in the log of a former id. Returns that log.
-fn write_former_log(site: &Site) -> PathBuf {
-    site.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
+fn write_former_log(replica_directory: &ReplicaDirectory) -> PathBuf {
+    replica_directory.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
     // No replica draws the id 0.
-    let log = site.raft_directory().join(log_name(0));
-    let (mut wal, _) = Wal::open(&log, 0, 0, &site.storage.open_logs, |_, _| ()).expect("created");
+    let log = replica_directory.raft_directory().join(log_name(0));
+    let (mut wal, _) =
+        Wal::open(&log, 0, 0, &replica_directory.storage.open_logs, |_, _| ()).expect("created");
     let batch = Batch::from_lengths(0, &[1, 1], b"ab").expect("the lengths are right");
     let content = Content::Change(Change::Events(Events(Arc::new(batch))));
     let entry = StoredEntry { id: Id { term: 1, leader: 1, index: 1 }, content };
@@ -178,8 +181,8 @@ fn write_former_log(site: &Site) -> PathBuf {
 #[tokio::test(start_paused = true)]
 async fn events_that_a_leader_replaces_are_kept_until_retention_passes_them() {
     let node = TestNode::start();
-    let site = node.site("stream");
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let replica_directory = node.replica_directory("stream");
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
     let id = |index| Id { term: 1, leader: 1, index };
     let entry = |index, first, bytes: &[u8]| {
         let batch = Batch::from_lengths(first, &[1, 1], bytes).expect("the lengths are right");
@@ -192,13 +195,15 @@ async fn events_that_a_leader_replaces_are_kept_until_retention_passes_them() {
     log.truncate_after(Some(id(0).into())).await.expect("truncated");
 
     let journals = || {
-        let paths = fs::read_dir(site.raft_directory()).expect("listed").map(|it| it.expect("listed").path());
+        let paths = fs::read_dir(replica_directory.raft_directory())
+            .expect("listed")
+            .map(|it| it.expect("listed").path());
         paths.filter(|path| path.to_string_lossy().contains("dropped-")).collect::<Vec<_>>()
     };
     let kept = salvage_events(&journals()[0], 2).expect("read");
     assert_eq!((kept.first(), kept.bytes()), (2, &b"cdef"[..]));
     for (first, remaining) in [(5, 1), (6, 0)] {
-        dropped::expire(&site.raft_directory(), first).expect("expired");
+        dropped::expire(&replica_directory.raft_directory(), first).expect("expired");
         assert_eq!(journals().len(), remaining);
     }
 }
@@ -206,21 +211,23 @@ async fn events_that_a_leader_replaces_are_kept_until_retention_passes_them() {
 #[tokio::test(start_paused = true)]
 async fn a_restart_keeps_events_that_only_a_former_log_has() {
     let node = TestNode::start();
-    let site = node.site("stream");
-    write_former_log(&site);
-    site.open(Repair::ReplaceStream(0), &mut drop).expect("restarted").close(|| ());
-    let [aside] = &moved_aside(&site.directory)[..] else { panic!("the replica isn't moved aside") };
+    let replica_directory = node.replica_directory("stream");
+    write_former_log(&replica_directory);
+    replica_directory.open(Repair::ReplaceStream(0), &mut drop).expect("restarted").close(|| ());
+    let [aside] = &moved_aside(&replica_directory.directory)[..] else {
+        panic!("the replica isn't moved aside")
+    };
     assert!(aside.join("raft").join(log_name(0)).exists());
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_damage_makes_a_former_log_count_as_lost() {
     let node = TestNode::start();
-    let site = node.site("stream");
-    let log = write_former_log(&site);
+    let replica_directory = node.replica_directory("stream");
+    let log = write_former_log(&replica_directory);
     let files: Vec<_> = fs::read_dir(&log).expect("listed").map(|it| it.expect("listed").path()).collect();
     let salvaged_end = || {
-        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
         let end = store.salvaged_end.map(|it| it.next);
         store.close(|| ());
         end
@@ -229,15 +236,18 @@ async fn only_damage_makes_a_former_log_count_as_lost() {
     let hidden = node.directory.path().join("hidden");
     fs::rename(&log, &hidden).expect("moved");
     obstruct(&log);
-    assert!(site.open(Repair::Forget("a test says so"), &mut drop).is_err(), "the directory doesn't open");
-    assert_eq!(site.list_logs().expect("listed").len(), 2, "a failed attempt creates no log");
+    assert!(
+        replica_directory.open(Repair::Forget("a test says so"), &mut drop).is_err(),
+        "the directory doesn't open"
+    );
+    assert_eq!(replica_directory.list_logs().expect("listed").len(), 2, "a failed attempt creates no log");
 
     fs::remove_file(&log).expect("removed");
     fs::create_dir(&log).expect("created");
     for file in &files {
         obstruct(file);
     }
-    assert!(site.open(Repair::Nothing, &mut drop).is_err(), "the files don't open");
+    assert!(replica_directory.open(Repair::Nothing, &mut drop).is_err(), "the files don't open");
 
     fs::remove_dir_all(&log).expect("removed");
     fs::rename(&hidden, &log).expect("moved");
@@ -256,36 +266,39 @@ async fn only_damage_makes_a_former_log_count_as_lost() {
 #[tokio::test(start_paused = true)]
 async fn no_history_begins_without_the_events_that_the_opening_has_found() {
     let node = TestNode::start();
-    let site = Arc::new(node.site("stream"));
-    let log = write_former_log(&site);
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let replica_directory = Arc::new(node.replica_directory("stream"));
+    let log = write_former_log(&replica_directory);
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
     fs::remove_dir_all(&log).expect("removed");
-    let history = History::begin(1, 1);
-    store.seed(&site, history, 1, "a").await.expect_err("events are missing");
+    let history = HistoryId::begin(1, 1);
+    store.seed(&replica_directory, history, 1, "a").await.expect_err("events are missing");
     assert_eq!(store.machine.log.state().history, None);
     store.close(|| ());
 
     // A lasting loss doesn't block the next attempt.
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
-    store.seed(&site, history, 1, "a").await.expect("begun");
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+    store.seed(&replica_directory, history, 1, "a").await.expect("begun");
     store.close(|| ());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
     let node = TestNode::start();
-    let site = node.site("stream");
-    site.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
+    let replica_directory = node.replica_directory("stream");
+    replica_directory.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
 
-    let next = site.raft_directory().join("next");
+    let next = replica_directory.raft_directory().join("next");
     obstruct(&next);
-    assert!(site.open(Repair::Nothing, &mut drop).is_err(), "a prepared replica may have the log");
+    assert!(
+        replica_directory.open(Repair::Nothing, &mut drop).is_err(),
+        "a prepared replica may have the log"
+    );
     fs::remove_file(&next).expect("removed");
 
-    obstruct(&site.catch_up_mark_path());
-    site.is_mid_catch_up().expect_err("a catch-up may have begun");
+    obstruct(&replica_directory.catch_up_mark_path());
+    replica_directory.is_mid_catch_up().expect_err("a catch-up may have begun");
 
-    let journal = site.directory.join("journal");
+    let journal = replica_directory.directory.join("journal");
     let damage = Error::Journal(JournalError::NoJournal { path: journal.clone() }).damage().expect("damage");
     fs::remove_dir_all(&journal).expect("removed");
     let search = || find_gap(&journal, &damage).expect_err("it has no gap").kind();
@@ -304,42 +317,49 @@ async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
     ];
     let node = TestNode::start();
     for (number, harm) in harms.into_iter().enumerate() {
-        let site = node.site(&number.to_string());
-        let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+        let replica_directory = node.replica_directory(&number.to_string());
+        let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
         let end = store.machine.log.wal().write(&[Record::Truncate(None)]).expect("written");
-        let log = site.raft_directory().join(log_name(store.replica));
+        let log = replica_directory.raft_directory().join(log_name(store.replica));
         assert_eq!(find_damage(&log, end).expect("read"), None, "an intact log needn't be suspended");
-        assert!(!site.scrub(&store.machine, &mut drop).expect("checked"));
+        assert!(!replica_directory.scrub(&store.machine, &mut drop).expect("checked"));
 
         harm(&log.join("00000000000000000001.segment")).expect("damaged");
         let mut lines = Vec::new();
-        assert!(site.scrub(&store.machine, &mut |line| lines.push(line)).expect("checked"), "harm {number}");
+        assert!(
+            replica_directory.scrub(&store.machine, &mut |line| lines.push(line)).expect("checked"),
+            "harm {number}"
+        );
         assert!(lines.concat().contains(&log_name(store.replica)), "{lines:?}");
 
         let machine = store.machine.clone();
         store.close(|| ());
-        assert!(site.scrub(&machine, &mut drop).is_err(), "a closed replica doesn't count as checked");
+        assert!(
+            replica_directory.scrub(&machine, &mut drop).is_err(),
+            "a closed replica doesn't count as checked"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_scrub_removes_a_damaged_spare_segment_and_the_replica_keeps_its_vote() {
     let node = TestNode::start();
-    let site = node.site("stream");
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let replica_directory = node.replica_directory("stream");
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
     let replica = store.replica;
     let write = || store.machine.log.wal().write(&[Record::Truncate(None)]).expect("written");
     let end = write();
     store.machine.log.wal().suspend().expect("suspended");
-    let spare = site.raft_directory().join(log_name(replica)).join("00000000000000000002.segment");
+    let spare =
+        replica_directory.raft_directory().join(log_name(replica)).join("00000000000000000002.segment");
     fs::write(&spare, [7; 8192]).expect("damaged");
 
     let mut lines = Vec::new();
-    assert!(!site.scrub(&store.machine, &mut |line| lines.push(line)).expect("checked"));
+    assert!(!replica_directory.scrub(&store.machine, &mut |line| lines.push(line)).expect("checked"));
     assert!(lines.concat().contains("02.segment was damaged"), "{lines:?}");
     assert_eq!(write(), end + 1);
     store.close(|| ());
-    let store = site.open(Repair::Nothing, &mut drop).expect("opened");
+    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
     assert_eq!(store.replica, replica);
     store.close(|| ());
 }

@@ -11,10 +11,10 @@ use tokio::sync::watch;
 
 use super::addresses::Learned;
 use super::peers::Peers;
-use crate::raft::formats::message::{Call, Reply, Request, Standing};
-use crate::raft::formats::types::{DiskId, History, Key, Member};
+use crate::raft::formats::message::{Reply, Request, Rpc, Standing};
+use crate::raft::formats::types::{DiskId, HistoryId, Key, Member};
 use crate::raft::settings::RaftSettings;
-use crate::raft::storage::identity::Identity;
+use crate::raft::storage::identity::DiskIdentity;
 use crate::raft::world::World;
 
 /// Returns whether the node with this disk is a member of the cluster. It also returns true while that is
@@ -28,7 +28,7 @@ pub(crate) struct Endpoint {
     pub(crate) world: Arc<dyn World>,
     /// See [`World::has_few_cores`], which reads files.
     pub(crate) has_few_cores: bool,
-    pub(crate) identity: Arc<Identity>,
+    pub(crate) identity: Arc<DiskIdentity>,
     pub(crate) peers: Peers,
     /// The addresses of peers that this node has been connected to, but that its settings don't name.
     pub(super) learned_addresses: Mutex<Learned>,
@@ -65,7 +65,7 @@ impl Endpoint {
         Ok(Self {
             address,
             has_few_cores: world.has_few_cores(),
-            identity: Arc::new(Identity::open(&settings.directory, &*world)?),
+            identity: Arc::new(DiskIdentity::open(&settings.directory, &*world)?),
             seeds: Mutex::new(settings.seeds.iter().flatten().cloned().collect()),
             settings,
             world,
@@ -102,8 +102,8 @@ impl Endpoint {
     /// the replies that arrive within the time of a leader's lease.
     ///
     /// `history` names the Raft log of the asking replica, if it has one.
-    pub(crate) async fn survey(&self, key: &Key, history: Option<History>) -> Vec<Standing> {
-        self.survey_with(key, history, Call::Survey { is_first: false }).await
+    pub(crate) async fn survey(&self, key: &Key, history: Option<HistoryId>) -> Vec<Standing> {
+        self.survey_with(key, history, Rpc::Survey { is_first: false }).await
     }
 
     /// Like [`survey`](Self::survey). The first survey of a search for a leader prompts the other replicas to
@@ -111,8 +111,8 @@ impl Endpoint {
     pub(crate) async fn survey_with(
         &self,
         key: &Key,
-        history: Option<History>,
-        survey: Call,
+        history: Option<HistoryId>,
+        survey: Rpc,
     ) -> Vec<Standing> {
         let peers = self.peers.all();
         let request = Request::Group(key.clone(), history, survey);

@@ -18,7 +18,7 @@ use tokio::io::AsyncWrite;
 use tokio::sync::{Notify, oneshot};
 
 use super::frames::{Output, read};
-use crate::raft::formats::message::{Call, Reply, Request};
+use crate::raft::formats::message::{Reply, Request, Rpc};
 use crate::raft::formats::types::LARGE_BYTES;
 use crate::raft::world::{Socket, World};
 
@@ -118,7 +118,7 @@ impl Link {
         let decoded = postcard::from_bytes(&request)?;
         // Only Raft's messages wait for their turn, because the wait can be long: a disk that hangs can block
         // all the threads that decode large requests.
-        if matches!(decoded, Request::Group(_, _, Call::Raft(..))) {
+        if matches!(decoded, Request::Group(_, _, Rpc::Raft(..))) {
             // The lock is released at once. Getting it shows that the earlier large requests are decoded.
             let _turn = self.raft_order.lock().await;
         }

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::endpoint::Endpoint;
 use super::link::{Link, Pending, not_connected, unexpected};
 use super::watchers::{Watcher, Watchers};
-use crate::raft::formats::message::{Call, Protocol, Reply, Request};
+use crate::raft::formats::message::{Protocol, Reply, Request, Rpc};
 use crate::raft::formats::types::{
     Applied, Ballot, DiskId, Id, Key, Member, ReplicaId, Types, Vote, next_index,
 };
@@ -106,7 +106,7 @@ impl Client {
     /// entries.
     pub(super) fn request(&self, message: Protocol) -> Request {
         let history = self.network.log.state().history;
-        Request::Group(self.network.key.clone(), history, Call::Raft(self.target, message))
+        Request::Group(self.network.key.clone(), history, Rpc::Raft(self.target, message))
     }
 
     async fn call(&self, message: Protocol) -> io::Result<Reply> {

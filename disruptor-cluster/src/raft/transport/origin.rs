@@ -20,8 +20,8 @@ use disruptor_engine::Sequence;
 use disruptor_engine::replica::Batch;
 
 use super::link::{Link, Pending, decode_reply, unexpected};
-use crate::raft::formats::message::{Call, Fetch, Reply, Request};
-use crate::raft::formats::types::{Events, History, Key};
+use crate::raft::formats::message::{Fetch, Reply, Request, Rpc};
+use crate::raft::formats::types::{Events, HistoryId, Key};
 use crate::raft::storage::catch_up::PAGE_BYTES;
 use crate::raft::storage::machine::{CopyStream, Machine, Shared};
 use crate::raft::storage::salvage::SalvagedEnd;
@@ -37,12 +37,12 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) struct Origin {
     pub(crate) link: Arc<Link>,
     pub(crate) key: Key,
-    pub(crate) history: History,
+    pub(crate) history: HistoryId,
 }
 
 impl Origin {
     /// Sends a request to the leader, and returns the future of its reply.
-    fn send(&self, call: Call) -> Pending {
+    fn send(&self, call: Rpc) -> Pending {
         // `key` names the Raft group, and `history` is the id of the group's Raft log.
         self.link.call(&Request::Group(self.key.clone(), Some(self.history), call))
     }
@@ -50,7 +50,7 @@ impl Origin {
     /// Sends a request to the leader, and waits for the encoded reply. Fails if the leader is deposed first.
     ///
     /// There is no timeout, because a slow link or disk can take arbitrarily long.
-    async fn call(&self, call: Call) -> io::Result<Bytes> {
+    async fn call(&self, call: Rpc) -> io::Result<Bytes> {
         tokio::select! {
             biased;
             reply = self.send(call).raw() => reply,
@@ -68,7 +68,7 @@ impl Origin {
             tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
             // A survey asks for a replica's status, and gets a reply even while that replica's disk hangs.
             // `is_first: true` would also prompt the replica to look for a leader.
-            let reply = self.send(Call::Survey { is_first: false }).await;
+            let reply = self.send(Rpc::Survey { is_first: false }).await;
             let leads = matches!(reply, Ok(Reply::Standing(standing)) if standing.is_leader);
             if !leads {
                 return;
@@ -84,7 +84,7 @@ impl Origin {
         fetch: Fetch,
         job: impl FnOnce(&Shared, Reply) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let reply = self.call(Call::Fetch(fetch)).await?;
+        let reply = self.call(Rpc::Fetch(fetch)).await?;
         let decode_and_run = move |machine: &Shared| {
             // This replica may have been closed while the reply was on its way.
             if machine.state().is_closed {
@@ -113,15 +113,15 @@ impl Origin {
         self.peek(machine, 0, |_, page| Ok(page.first())).await
     }
 
-    /// Whether the leader's stream continues this replica's, and the events that are `salvaged` from its former
-    /// log.
+    /// Whether the leader's stream continues this replica's, and the events that are `salvaged` from its
+    /// former log.
     pub(crate) async fn continues(
         &self,
         machine: &Machine,
         salvaged: Option<SalvagedEnd>,
     ) -> io::Result<bool> {
         // A new leader replies to this only once its stream has all committed events.
-        decode_reply(&self.call(Call::ReadIndex).await?)?;
+        decode_reply(&self.call(Rpc::ReadIndex).await?)?;
         if let Some(salvaged) = salvaged {
             let last = salvaged.next - 1;
             if !self

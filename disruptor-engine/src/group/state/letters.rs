@@ -6,7 +6,7 @@ use super::{GroupState, MAX_ROUND_BYTES};
 use crate::Error;
 use crate::dead::{DeadLetters, Failed};
 use crate::group::GroupError;
-use crate::group::stored::Run;
+use crate::group::stored::LeaseTerm;
 
 /// A failed event, copied for its dead letter.
 struct Letter {
@@ -70,10 +70,10 @@ impl GroupState {
             // An event can fail again: when its dead letter is retried, or in a rerun, in which the group
             // delivers old events again (as after a rewind). The new failure needs its own dead letter. But
             // equal letters are stored only once, so add a prefix to the reason.
-            let reason = match (retry_of, self.run) {
+            let reason = match (retry_of, self.term) {
                 (Some(letter), _) => format!("in the retry of dead letter {letter}: {reason}"),
-                (None, Run { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),
-                (None, Run { is_rerun: false, .. }) => reason.clone(),
+                (None, LeaseTerm { is_rerun: true, id }) => format!("in rerun {id:06x}: {reason}"),
+                (None, LeaseTerm { is_rerun: false, .. }) => reason.clone(),
             };
             letters.push(Letter { sequence: *sequence, reason, stored });
             if bytes >= MAX_ROUND_BYTES {

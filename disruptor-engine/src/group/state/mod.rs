@@ -7,7 +7,7 @@
 //! | `letters` | writes the dead letters of failed events |
 //! | `retry` | delivers the event of a dead letter again |
 //! | `reading` | reads events into the dispatcher |
-//! | `runs` | seals runs, and numbers the leases of the current run |
+//! | `terms` | seals terms, and numbers the leases of the current term |
 //! | `room` | the memory for open events |
 //! | `saving` | encodes the state or its changes for a save |
 
@@ -17,8 +17,8 @@ mod reading;
 pub(super) mod reports;
 mod retry;
 mod room;
-mod runs;
 mod saving;
+mod terms;
 
 use std::hash::RandomState;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use disruptor_runtime::Sequence;
 
 use super::dispatcher::{Dispatcher, Millis, State};
 use super::events::Events;
-use super::stored::{Head, Run, SealedRun};
+use super::stored::{Head, LeaseTerm, SealedTerm};
 use super::{GROUP_STAGE_PREFIX, GroupError, GroupOptions};
 use crate::memory::{Reservation, Use};
 use crate::stream::StreamCore;
@@ -49,11 +49,11 @@ pub(super) struct GroupState {
     name_in_letters: String,
     pub(super) options: GroupOptions,
     pub(super) dispatcher: Dispatcher,
-    pub(super) run: Run,
-    /// See [`Head::sealed_runs`].
-    sealed_runs: Vec<SealedRun>,
-    /// Whether the run was loaded from the files. Its leases are then unknown, so it must hand out no more.
-    pub(super) is_run_inherited: bool,
+    pub(super) term: LeaseTerm,
+    /// See [`Head::sealed_terms`].
+    sealed_terms: Vec<SealedTerm>,
+    /// Whether the term was loaded from the files. Its leases are then unknown, so it must hand out no more.
+    pub(super) is_term_inherited: bool,
     /// Stored open events that aren't in the dispatcher yet, the newest first. Keys aren't stored, so these
     /// events must be read again. A standby never does that.
     pub(super) not_in_dispatcher: Vec<(Sequence, State)>,
@@ -92,9 +92,9 @@ impl GroupState {
             core: Arc::clone(core),
             dispatcher: Dispatcher::new(head.frontier, head.counts, head.options.attempts),
             options: head.options,
-            run: head.run,
-            sealed_runs: head.sealed_runs,
-            is_run_inherited: false,
+            term: head.term,
+            sealed_terms: head.sealed_terms,
+            is_term_inherited: false,
             not_in_dispatcher: open,
             base_hash: 0,
             change_bytes_left: 0,
@@ -137,7 +137,7 @@ impl GroupState {
 
     /// Completes loading the group from its files. Does nothing once that is complete.
     fn finish_loading(&mut self) -> Result<(), GroupError> {
-        self.ensure_inherited_run_is_sealed();
+        self.ensure_inherited_term_is_sealed();
         self.skipping_removed_events(Self::load_open_events)
     }
 
@@ -166,10 +166,10 @@ impl GroupState {
         let skipped = self.not_in_dispatcher.drain(..).filter(|(sequence, _)| *sequence < to).count();
         self.dispatcher.counts.skipped += skipped as u64;
         self.dispatcher.rewind(to);
-        // Each lease contains the id of its run, so replacing the runs invalidates the leases.
-        self.run = Run { is_rerun: true, ..self.run.with_new_id() };
-        self.sealed_runs = Vec::new();
-        self.is_run_inherited = false;
+        // Each lease contains the id of its term, so replacing the terms invalidates the leases.
+        self.term = LeaseTerm { is_rerun: true, ..self.term.with_new_id() };
+        self.sealed_terms = Vec::new();
+        self.is_term_inherited = false;
         self.mark_unsaved();
         self.release_memory();
     }

@@ -1,4 +1,4 @@
-//! Applies the workers' reports, including those whose lease is from a run that has ended.
+//! Applies the workers' reports, including those whose lease is from a term that has ended.
 
 use disruptor_runtime::Sequence;
 
@@ -11,12 +11,12 @@ use crate::group::{GroupError, lease};
 /// A group that follows a consumer always waits, because that consumer may resume before the pulled events.
 pub(in crate::group) const MAX_UNSAVED_EVENTS: Sequence = 1 << 14;
 
-/// Which `Run` the lease of a worker's report comes from.
+/// Which `LeaseTerm` the lease of a worker's report comes from.
 #[derive(Clone, Copy)]
 enum LeaseOrigin {
-    CurrentRun,
+    CurrentTerm,
     /// The lease counts only below `end`, because later sequences may belong to other events by now.
-    SealedRun {
+    SealedTerm {
         lease: u64,
         end: Sequence,
     },
@@ -26,12 +26,12 @@ enum LeaseOrigin {
 
 impl GroupState {
     fn origin_of(&self, lease: u64) -> LeaseOrigin {
-        let run = lease::run_of(lease);
-        // Check the sealed (ended) runs before `self.run`. If `self.run` was loaded from the group's files,
-        // it may be sealed too.
-        match self.end_of_sealed_run(run) {
-            Some(end) => LeaseOrigin::SealedRun { lease, end },
-            None if run == self.run.id => LeaseOrigin::CurrentRun,
+        let term = lease::term_of(lease);
+        // Check the sealed (ended) terms before `self.term`. If `self.term` was loaded from the group's
+        // files, it may be sealed too.
+        match self.end_of_sealed_term(term) {
+            Some(end) => LeaseOrigin::SealedTerm { lease, end },
+            None if term == self.term.id => LeaseOrigin::CurrentTerm,
             None => LeaseOrigin::Unknown,
         }
     }
@@ -48,17 +48,17 @@ impl GroupState {
         let origin = match lease {
             Some(lease) => self.origin_of(lease),
             // A report without a lease is assumed to come from the worker that has the event now.
-            None => LeaseOrigin::CurrentRun,
+            None => LeaseOrigin::CurrentTerm,
         };
         let mut ignored = Vec::new();
         for &sequence in sequences {
             let is_applied = match origin {
-                LeaseOrigin::CurrentRun => self.dispatcher.report(sequence, lease, report),
-                LeaseOrigin::SealedRun { lease, end } if sequence < end => {
+                LeaseOrigin::CurrentTerm => self.dispatcher.report(sequence, lease, report),
+                LeaseOrigin::SealedTerm { lease, end } if sequence < end => {
                     self.restore_delivery(sequence, lease)?;
                     self.dispatcher.report(sequence, Some(lease), report)
                 }
-                LeaseOrigin::SealedRun { .. } | LeaseOrigin::Unknown => false,
+                LeaseOrigin::SealedTerm { .. } | LeaseOrigin::Unknown => false,
             };
             if is_applied {
                 self.mark_unsaved();

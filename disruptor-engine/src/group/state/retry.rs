@@ -60,7 +60,7 @@ impl GroupState {
     /// Answers a request to retry an event that the group has yet to read. The group will deliver that event
     /// anyway, so this changes nothing.
     fn retry_unread(&self, letter: &DeadLetter<'_>) -> Result<(), GroupError> {
-        if self.run.is_rerun {
+        if self.term.is_rerun {
             // The group is reading old events again, as after a rewind. Any event that fails in such a rerun
             // gets a new dead letter, so the coming delivery serves as the retry.
             return Ok(());

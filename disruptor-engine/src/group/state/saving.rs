@@ -49,8 +49,8 @@ impl GroupState {
         Head {
             options: self.options.clone(),
             counts: self.dispatcher.counts,
-            run: self.run,
-            sealed_runs: self.sealed_runs.clone(),
+            term: self.term,
+            sealed_terms: self.sealed_terms.clone(),
             frontier: self.dispatcher.frontier,
         }
     }

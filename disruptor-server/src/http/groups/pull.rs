@@ -19,7 +19,7 @@ use utoipa::IntoParams;
 use super::{Names, change_and_replicate, find_group, find_with_writable_groups};
 use crate::app::App;
 use crate::http::Shared;
-use crate::http::access::Caller;
+use crate::http::access::ClientAddress;
 use crate::http::body::{refuse_for_memory, with_reservation};
 use crate::http::connection::Connection;
 use crate::http::extract::{Count, Path, Payload, Query};
@@ -59,8 +59,8 @@ const NO_LEASE: u64 = 0;
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct PullQuery {
-    /// The maximum number of events. The default is 10. A response has at most 10,000 events, and ends after 4
-    /// MiB.
+    /// The maximum number of events. The default is 10. A response has at most 10,000 events, and ends after
+    /// 4 MiB.
     #[param(value_type = i64, minimum = 1)]
     max: Option<Count>,
     /// How many seconds to wait for the first event, up to 300. By default, the request doesn't wait.
@@ -352,7 +352,7 @@ pub(in crate::http) async fn pull_events(
     State(app): State<Shared>,
     Path(names): Path<Names>,
     Query(query): Query<PullQuery>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     Extension(connection): Extension<Connection>,
     Payload(body): Payload,
 ) -> Result<Response> {
@@ -370,7 +370,7 @@ pub(in crate::http) async fn pull_events(
         // If the pipeline holds a service's outputs, its newest events may not be on disk yet, and so aren't
         // readable. Flush them, so that this pull can get them.
         hosted.flush().await;
-        let account = hosted.pipeline.stream().memory().clone().with_client(caller.address);
+        let account = hosted.pipeline.stream().memory().clone().with_client(client_address.ip);
         let has_waited = reserved.is_some();
         let memory = reserved.take().unwrap_or_else(|| account.empty(Use::Requests));
         let (lease_number, mut page) = pull_once(&app, hosted, &group, memory, max).await?;

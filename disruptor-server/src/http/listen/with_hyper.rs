@@ -27,7 +27,7 @@ use super::cors;
 use super::linger::Unread;
 use crate::app::App;
 use crate::clients::Client;
-use crate::http::access::{Access, Caller};
+use crate::http::access::{Access, ClientAddress};
 use crate::http::answer::start;
 use crate::http::connection::{Connection, Input};
 use crate::http::service::Routed;
@@ -67,9 +67,9 @@ where
     let state = &State::new(app, &input, &connection);
 
     // `start` checks each request, and calls `handler` for those that this server serves.
-    let handler = |mut request: Request<Body>, caller: Caller, access: Access| {
+    let handler = |mut request: Request<Body>, client_address: ClientAddress, access: Access| {
         request.extensions_mut().insert(access);
-        request.extensions_mut().insert(caller);
+        request.extensions_mut().insert(client_address);
         // The router can't fail, so unwrap its result.
         router_service.call(request).map(|Ok::<_, Infallible>(response)| Routed::Answered(response))
     };

@@ -9,7 +9,7 @@ use disruptor_api::Published;
 
 use super::publish_to;
 use super::query::{ConditionHeaders, PublishHeaders, PublishQuery};
-use crate::http::access::Caller;
+use crate::http::access::ClientAddress;
 use crate::http::extract::{Path, Query};
 use crate::http::problem::Result;
 use crate::http::{IGNORE_LOGGED, Shared};
@@ -32,9 +32,9 @@ pub(in crate::http) async fn publish_batch(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<PublishQuery>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
-    publish_to(&app, &pipeline, caller, query, &headers, body, IGNORE_LOGGED).await
+    publish_to(&app, &pipeline, client_address, query, &headers, body, IGNORE_LOGGED).await
 }

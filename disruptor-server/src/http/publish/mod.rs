@@ -26,7 +26,7 @@ use axum::response::{IntoResponse, Response};
 use disruptor_api::Published;
 use disruptor_decode::{Events, Options};
 
-use super::access::Caller;
+use super::access::ClientAddress;
 use super::body::{BodyMemory, read_all, verify_compression};
 use super::commits::catch_up_with_leader;
 use super::encoding::BodyDecompressor;
@@ -72,11 +72,11 @@ pub(super) async fn publish(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<PublishQuery>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
-    publish_to(&app, &pipeline, caller, query, &headers, body, IGNORE_LOGGED).await
+    publish_to(&app, &pipeline, client_address, query, &headers, body, IGNORE_LOGGED).await
 }
 
 /// Publishes the events in a request's body, and returns the response.
@@ -86,7 +86,7 @@ pub(super) async fn publish(
 pub(super) async fn publish_to(
     app: &Shared,
     pipeline: &str,
-    caller: Caller,
+    client_address: ClientAddress,
     query: PublishQuery,
     headers: &HeaderMap,
     body: Body,
@@ -103,10 +103,19 @@ pub(super) async fn publish_to(
     let needs_whole_body = csv.is_some() || envelope.needs_whole_body() || is_dry_run;
     if media == Media::Lines && !needs_whole_body {
         // Box this future, so that the futures of all small requests stay small.
-        return Box::pin(publish_while_reading(app, pipeline, hosted, caller, envelope, headers, body)).await;
+        return Box::pin(publish_while_reading(
+            app,
+            pipeline,
+            hosted,
+            client_address,
+            envelope,
+            headers,
+            body,
+        ))
+        .await;
     }
 
-    let (body, mut memory) = read_all(app, pipeline, caller, headers, body).await?;
+    let (body, mut memory) = read_all(app, pipeline, client_address, headers, body).await?;
     let events = split_body(body, headers, media, csv, &mut envelope, &mut memory).await?;
     let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
     memory.reserve_total(memory.bytes() + field_bytes).await?;
@@ -141,17 +150,17 @@ async fn publish_while_reading(
     app: &Shared,
     pipeline: &str,
     hosted: Arc<Hosted>,
-    caller: Caller,
+    client_address: ClientAddress,
     envelope: Envelope,
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Response> {
     // A compressed body has its checksum at the end, so damaged lines could be published before the checksum
     // arrives.
-    let body = verify_compression(app, pipeline, caller, headers, body).await?;
+    let body = verify_compression(app, pipeline, client_address, headers, body).await?;
     let decompressor = BodyDecompressor::of(headers)?;
     let streams_acks = prefers_ndjson(headers);
-    stream::publish_lines(app, hosted, caller, envelope, body, decompressor, streams_acks).await
+    stream::publish_lines(app, hosted, client_address, envelope, body, decompressor, streams_acks).await
 }
 
 /// Splits a whole body into events. Also adds the fields that depend on the body to `envelope`: the content

@@ -21,7 +21,7 @@ use super::decode::{Layout, decode};
 use super::envelope::Envelope;
 use super::query::{PublishHeaders, PublishQuery};
 use super::store::store;
-use crate::http::access::{Access, Caller};
+use crate::http::access::{Access, ClientAddress};
 use crate::http::body::{BodyMemory, read_all};
 use crate::http::extract::Query;
 use crate::http::forward::Leader;
@@ -59,7 +59,7 @@ pub(in crate::http) struct NoParameters {}
 )]
 pub(in crate::http) async fn publish_to_several(
     State(app): State<Shared>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     access: Access,
     Query(NoParameters {}): Query<NoParameters>,
     headers: HeaderMap,
@@ -68,7 +68,7 @@ pub(in crate::http) async fn publish_to_several(
     let envelope = Envelope::new(PublishQuery::default(), &headers)?;
     // The body's memory isn't charged to any of the pipelines that it names.
     let no_pipeline = "";
-    let (body, mut memory) = read_all(&app, no_pipeline, caller, &headers, body).await?;
+    let (body, mut memory) = read_all(&app, no_pipeline, client_address, &headers, body).await?;
     let json_by_pipeline = parse(&body)?;
     for pipeline in json_by_pipeline.keys() {
         access.require_pipeline(&app, pipeline)?;
@@ -80,12 +80,12 @@ pub(in crate::http) async fn publish_to_several(
     let has_several_pipelines = here.len() + elsewhere.len() > 1;
     if envelope.has_idempotency_key() && has_several_pipelines {
         for remote in &elsewhere {
-            remote.check_key(&app, caller, &headers).await?;
+            remote.check_key(&app, client_address, &headers).await?;
         }
     }
     let mut stored = store_here(&envelope, &here).await?;
     for remote in elsewhere {
-        let result = remote.publish(&app, caller, &headers).await;
+        let result = remote.publish(&app, client_address, &headers).await;
         let (pipeline, published) = result.map_err(|failure| failure.add_stored_events(stored.events))?;
         stored.add(pipeline, published);
     }
@@ -177,10 +177,10 @@ struct Remote {
 impl Remote {
     /// Asks the leader whether it would accept the idempotency key for these events. The request is a dry
     /// run, so the leader stores nothing.
-    async fn check_key(&self, app: &Shared, caller: Caller, headers: &HeaderMap) -> Result {
+    async fn check_key(&self, app: &Shared, client_address: ClientAddress, headers: &HeaderMap) -> Result {
         let mut request = request(&self.pipeline, headers, self.text.clone());
         request.headers_mut().insert(DRY_RUN, HeaderValue::from_static("true"));
-        let response = self.leader.clone().forward(app, caller, request).await?;
+        let response = self.leader.clone().forward(app, client_address, request).await?;
         if !response.status().is_success() {
             // For an error status, `read_response` always fails, with the leader's reason if it can be read.
             read_response(&self.pipeline, response).await?;
@@ -189,9 +189,14 @@ impl Remote {
     }
 
     /// Sends the events to the leader. Returns the pipeline's name, and what the leader has published.
-    async fn publish(self, app: &Shared, caller: Caller, headers: &HeaderMap) -> Result<(String, Published)> {
+    async fn publish(
+        self,
+        app: &Shared,
+        client_address: ClientAddress,
+        headers: &HeaderMap,
+    ) -> Result<(String, Published)> {
         let Self { pipeline, leader, text } = self;
-        let response = leader.forward(app, caller, request(&pipeline, headers, text)).await?;
+        let response = leader.forward(app, client_address, request(&pipeline, headers, text)).await?;
         let published = read_response(&pipeline, response).await?;
         Ok((pipeline, published))
     }

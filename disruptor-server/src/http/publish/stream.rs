@@ -20,7 +20,7 @@ use super::envelope::{Envelope, FollowedBy, Place};
 use super::progress::{Progress, Sent, acknowledge, wait_for_commit};
 use super::store::take_turn;
 use crate::http::Shared;
-use crate::http::access::Caller;
+use crate::http::access::ClientAddress;
 use crate::http::body::{BodyMemory, COPIES};
 use crate::http::encoding::BodyDecompressor;
 use crate::http::headers::UNBUFFERED;
@@ -53,7 +53,7 @@ struct State {
 pub(super) async fn publish_lines(
     app: &Shared,
     hosted: Arc<Hosted>,
-    caller: Caller,
+    client_address: ClientAddress,
     envelope: Envelope,
     body: Body,
     decompressor: Option<Box<BodyDecompressor>>,
@@ -65,7 +65,8 @@ pub(super) async fn publish_lines(
     let linger = if streams_acks { Duration::ZERO } else { LINGER };
     let (app, target) = (Arc::clone(app), Arc::clone(&hosted));
     let work = async move {
-        let memory = BodyMemory::new(&app, &hosted.pipeline.spec().name, caller).decompressing(decompressor);
+        let memory =
+            BodyMemory::new(&app, &hosted.pipeline.spec().name, client_address).decompressing(decompressor);
         let result =
             publish_and_commit(&hosted, &envelope, body, linger, memory, app.stops(), &state_sender).await;
         drop(turn);

@@ -22,7 +22,7 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
-use super::access::Caller;
+use super::access::ClientAddress;
 use super::commits::make_linearizable;
 use super::conditions::{BareTag, Volatile};
 use super::connection::Connection;
@@ -144,7 +144,7 @@ pub(super) async fn read(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(query): Query<ReadQuery>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     Extension(connection): Extension<Connection>,
     uri: Uri,
     headers: HeaderMap,
@@ -168,7 +168,7 @@ pub(super) async fn read(
         {
             let mut request = Request::new(Body::empty());
             (*request.uri_mut(), *request.headers_mut()) = (uri, headers);
-            let response = Box::pin(leader.forward(&app, caller, request)).await?;
+            let response = Box::pin(leader.forward(&app, client_address, request)).await?;
             return Ok((Extension(Volatile), response).into_response());
         }
         make_linearizable(&app, &hosted).await?;
@@ -176,10 +176,10 @@ pub(super) async fn read(
     // A service's output events become readable only after a sync, which is normally delayed. Sync now, so
     // that a client that has the reply to a call also finds that call's events.
     hosted.flush().await;
-    let beginning = Beginning::find(&app, &pipeline, &hosted, &query, caller, &headers).await?;
+    let beginning = Beginning::find(&app, &pipeline, &hosted, &query, client_address, &headers).await?;
     let consumer = open_consumer(&hosted, &query, beginning.sequence)?;
     let plan = ReadPlan::new(&hosted, &query, frame, beginning);
-    let reading = plan.reading(&app, consumer, &connection, caller);
+    let reading = plan.reading(&app, consumer, &connection, client_address);
     if let Some((response, upgrade)) = accepted {
         socket::spawn(upgrade, reading);
         return Ok(response);
@@ -234,12 +234,18 @@ impl<'a> ReadPlan<'a> {
     }
 
     /// Returns the `Reading` that serializes the consumer's events for this client.
-    fn reading(&self, app: &Shared, consumer: Reader, connection: &Connection, caller: Caller) -> Reading {
+    fn reading(
+        &self,
+        app: &Shared,
+        consumer: Reader,
+        connection: &Connection,
+        client_address: ClientAddress,
+    ) -> Reading {
         let pipeline = &self.hosted.pipeline;
         let is_bare = self.query.bare.unwrap_or(false);
         let writer = Writer::new(self.frame).bare(is_bare).converting(pipeline.output_as_json());
         // Charge the reader's buffers to both the pipeline and the client's address.
-        let account = pipeline.stream().memory().clone().with_client(caller.address);
+        let account = pipeline.stream().memory().clone().with_client(client_address.ip);
         let outlet = Outlet::new(connection.clone(), account);
         let until = if self.follows { None } else { Some(self.end) };
         let mut reading = Reading::new(app, self.hosted, consumer, writer, until, self.max_events(), outlet);

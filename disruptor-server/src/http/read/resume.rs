@@ -5,7 +5,7 @@ use axum::http::{HeaderMap, Request, StatusCode};
 use disruptor_api::{Code, ServicePhase};
 
 use crate::http::Shared;
-use crate::http::access::Caller;
+use crate::http::access::ClientAddress;
 use crate::http::commits::catch_up_with_leader;
 use crate::http::forward::Leader;
 use crate::http::headers::LAST_EVENT_ID;
@@ -25,7 +25,7 @@ impl LastEvent {
         app: &Shared,
         name: &str,
         hosted: &Hosted,
-        caller: Caller,
+        client_address: ClientAddress,
         headers: &HeaderMap,
     ) -> Result {
         let source_service = replicated_service_of(app, name, hosted);
@@ -40,7 +40,7 @@ impl LastEvent {
         // The event isn't committed here. But this server might be a standby that is behind the server that
         // the reader used before, so ask the leader. For a service's outputs, ask the service's leader.
         if let Some(leader) = Leader::find(app, source_service.unwrap_or(name), headers).await? {
-            return self.check_with_leader(leader, app, name, caller, headers).await;
+            return self.check_with_leader(leader, app, name, client_address, headers).await;
         }
         // This server is the leader, or the pipeline isn't replicated.
         self.confirm_absent(app, name, hosted, source_service).await?;
@@ -98,7 +98,7 @@ impl LastEvent {
         leader: Leader,
         app: &Shared,
         name: &str,
-        caller: Caller,
+        client_address: ClientAddress,
         headers: &HeaderMap,
     ) -> Result {
         // Resume on the leader as the reader would, but ask for no events. Only the status matters.
@@ -107,7 +107,7 @@ impl LastEvent {
         let mut request = request.expect("the name is that of a pipeline");
         request.headers_mut().clone_from(headers);
         request.headers_mut().insert(LAST_EVENT_ID, self.to_header());
-        let status = leader.forward(app, caller, request).await?.status();
+        let status = leader.forward(app, client_address, request).await?.status();
         if status.is_server_error() {
             return Err(ApiError::later(format!("the leader can't confirm event {}", self.sequence)));
         }

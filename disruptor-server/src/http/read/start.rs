@@ -11,7 +11,7 @@ use disruptor_engine::{ConsumeError, Sequence, Start};
 use super::ReadQuery;
 use crate::app::App;
 use crate::http::Shared;
-use crate::http::access::Caller;
+use crate::http::access::ClientAddress;
 use crate::http::blocking::blocking;
 use crate::http::headers::LAST_EVENT_ID;
 use crate::http::last_event::LastEvent;
@@ -39,13 +39,13 @@ impl Beginning {
         name: &str,
         hosted: &Arc<Hosted>,
         query: &ReadQuery,
-        caller: Caller,
+        client_address: ClientAddress,
         headers: &HeaderMap,
     ) -> Result<Self> {
         let start = start_from_parameters(hosted, query).await?;
         let resumes_after = parse_last_event(query, headers)?;
         if let Some(last) = resumes_after {
-            last.verify(app, name, hosted, caller, headers).await?;
+            last.verify(app, name, hosted, client_address, headers).await?;
         }
         let wanted = match (resumes_after, start) {
             // A reader that resumes continues after its last event, whatever the parameters select.

@@ -22,7 +22,7 @@ use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 use super::Shared;
-use super::access::{Access, Caller};
+use super::access::{Access, ClientAddress};
 use super::body::{COPIES, FREE_BYTES, read_all};
 use super::extract::{Path, Query};
 use super::idempotency::idempotency_key;
@@ -122,7 +122,7 @@ pub(super) async fn call(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(options): Query<CallOptions>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     access: Access,
     headers: HeaderMap,
     body: Body,
@@ -130,7 +130,7 @@ pub(super) async fn call(
     // `Request` takes a query's options for calls too. A call has only the timeout.
     let options = QueryOptions { timeout: options.timeout, ..QueryOptions::default() };
     let target = Target { service: &pipeline, route: Route::Call };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body).await
+    respond(&app, Request { target, options, client_address, access, headers: &headers }, body).await
 }
 
 /// Query a service
@@ -151,14 +151,14 @@ pub(super) async fn query(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
     Query(options): Query<QueryOptions>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     access: Access,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
     let query_name = None;
     let target = Target { service: &pipeline, route: Route::Query(query_name) };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body).await
+    respond(&app, Request { target, options, client_address, access, headers: &headers }, body).await
 }
 
 /// Run a named query of a service
@@ -179,20 +179,20 @@ pub(super) async fn named_query(
     State(app): State<Shared>,
     Path((pipeline, name)): Path<(String, String)>,
     Query(options): Query<QueryOptions>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     access: Access,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
     let target = Target { service: &pipeline, route: Route::Query(Some(&name)) };
-    respond(&app, Request { target, options, caller, access, headers: &headers }, body).await
+    respond(&app, Request { target, options, client_address, access, headers: &headers }, body).await
 }
 
 /// A call or a query, without its body.
 pub(super) struct Request<'a> {
     pub(super) target: Target<'a>,
     pub(super) options: QueryOptions,
-    pub(super) caller: Caller,
+    pub(super) client_address: ClientAddress,
     pub(super) access: Access,
     pub(super) headers: &'a HeaderMap,
 }
@@ -212,7 +212,8 @@ pub(super) async fn start(app: &Shared, request: Request<'_>, body: Body) -> Res
 
 /// Like [`start`], for a service without partitions, or for one partition.
 async fn start_here(app: &App, request: Request<'_>, body: Body) -> Result<Routed> {
-    let Request { target: Target { service: name, route }, options, caller, access, headers } = request;
+    let Request { target: Target { service: name, route }, options, client_address, access, headers } =
+        request;
     let hosted = find(app, name)?;
     let service = service_of(&hosted)?;
     let max_bytes = hosted.pipeline.stream().max_event_bytes();
@@ -222,13 +223,13 @@ async fn start_here(app: &App, request: Request<'_>, body: Body) -> Result<Route
     partitions::check_key(service.partition, options.key.as_ref())?;
     let timeout = check_timeout(options.timeout.unwrap_or(DEFAULT_TIMEOUT_SECONDS))?;
     let id = if route == Route::Call { idempotency_key(headers)? } else { None };
-    let (body, mut memory) = read_all(app, name, caller, headers, body).await.map_err(with_size_help)?;
+    let (body, mut memory) =
+        read_all(app, name, client_address, headers, body).await.map_err(with_size_help)?;
     check_size(&body, max_bytes)?;
     // Convert a text body to plain UTF-8. The service parses it later.
     let body = decode(body, headers)?;
 
     let arrived = Instant::now();
-    // The service is told who calls: the verified `identity`. The local `caller` is only a network address.
     let identity = access.caller();
     let failure = |error| to_http_error(&service, route, error);
     match route {
@@ -244,7 +245,7 @@ async fn start_here(app: &App, request: Request<'_>, body: Body) -> Result<Route
                 send_with_retries(app, &service, arrived, timeout, call).await.map_err(failure)?;
             let deadline = arrived + timeout;
             let _memory = memory.into_reservation();
-            Ok(Routed::Called(Call { service, responding, caller, deadline, _memory }))
+            Ok(Routed::Called(Call { service, responding, client_address, deadline, _memory }))
         }
         Route::Query(query) => {
             let (limits, _turn) = limits_of_query(app, &service, options, arrived, timeout).await?;

@@ -63,9 +63,9 @@ pub(super) async fn route(
     request: Request<'_>,
     body: Body,
 ) -> Result<Routed> {
-    let Request { target, caller, headers, .. } = request;
+    let Request { target, client_address, headers, .. } = request;
     let (body, _memory) =
-        read_all(app, target.service, caller, headers, body).await.map_err(with_size_help)?;
+        read_all(app, target.service, client_address, headers, body).await.map_err(with_size_help)?;
     let mut headers = headers.clone();
     // `read_all` has decompressed the body.
     headers.remove(CONTENT_ENCODING);
@@ -99,19 +99,24 @@ async fn send(
     headers: &HeaderMap,
     body: Bytes,
 ) -> Result<Routed> {
-    let Request { target: Target { route, .. }, options, caller, access, .. } = request;
+    let Request { target: Target { route, .. }, options, client_address, access, .. } = request;
     let leader = match route {
         Route::Call => Leader::find(app, partition, headers).await?,
         Route::Query(_) => Leader::find_holder(app, partition, headers)?,
     };
     let Some(leader) = leader else {
         let target = Target { service: partition, route: *route };
-        let request =
-            Request { target, options: options.clone(), caller: *caller, access: access.clone(), headers };
+        let request = Request {
+            target,
+            options: options.clone(),
+            client_address: *client_address,
+            access: access.clone(),
+            headers,
+        };
         return start_here(app, request, body.into()).await;
     };
     let target = path_and_query(partition, *route, options).parse().expect("the names are plain or encoded");
-    Ok(Routed::Answered(leader.forward(app, *caller, forward::post(target, headers, body)).await?))
+    Ok(Routed::Answered(leader.forward(app, *client_address, forward::post(target, headers, body)).await?))
 }
 
 fn path_and_query(partition: &str, route: Route<'_>, options: &QueryOptions) -> String {

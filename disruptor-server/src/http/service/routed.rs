@@ -16,7 +16,7 @@ use tokio::time::{Sleep, sleep_until};
 
 use super::failure::to_http_error;
 use crate::app::App;
-use crate::http::access::Caller;
+use crate::http::access::ClientAddress;
 use crate::http::body::{FREE_BYTES, with_reservation};
 use crate::http::target::Route;
 use crate::services::{Responding, ServiceHost};
@@ -32,7 +32,7 @@ pub(in crate::http) enum Routed {
 pub(in crate::http) struct Call {
     pub(super) service: Arc<ServiceHost>,
     pub(super) responding: Responding,
-    pub(super) caller: Caller,
+    pub(super) client_address: ClientAddress,
     pub(super) deadline: Instant,
     /// It keeps the body and the expected reply counted in the budget.
     pub(super) _memory: Option<Reservation>,
@@ -47,7 +47,7 @@ impl Routed {
         timer: &mut Option<Pin<Box<Sleep>>>,
         context: &mut Context<'_>,
     ) -> Poll<()> {
-        let Self::Called(Call { service, responding, caller, deadline, .. }) = self else {
+        let Self::Called(Call { service, responding, client_address, deadline, .. }) = self else {
             return Poll::Ready(());
         };
         let replied = match responding.as_mut().poll(context) {
@@ -65,7 +65,7 @@ impl Routed {
         *self = match replied {
             Ok(replied) if replied.text.len() <= FREE_BYTES => Self::Replied(replied.text),
             Ok(replied) => {
-                let account = app.memory.account(&service.name).with_client(caller.address);
+                let account = app.memory.account(&service.name).with_client(client_address.ip);
                 let memory = account.charge(Use::Requests, replied.text.len());
                 Self::Answered(json_response(replied.text, Some(memory)))
             }

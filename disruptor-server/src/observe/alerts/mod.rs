@@ -21,7 +21,7 @@ use disruptor_engine::system::LimitUse;
 
 use super::disk::Space;
 use super::outages::{CLUSTER, Outages};
-use super::scrub::Record;
+use super::scrub::ScrubState;
 use super::source::Sample;
 use crate::letters::OpenLetters;
 use finding::{Finding, Identity};
@@ -56,7 +56,7 @@ pub(super) struct Observed {
     pub(super) down: Vec<(String, SystemTime)>,
     /// Why this server can't reach a part of the cluster.
     pub(super) cluster_problem: Option<String>,
-    pub(super) scrubs: BTreeMap<String, Record>,
+    pub(super) scrubs: BTreeMap<String, ScrubState>,
 }
 
 /// A stage, group or input.

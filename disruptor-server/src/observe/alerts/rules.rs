@@ -15,7 +15,7 @@ use super::finding::{Finding, capitalize};
 use crate::letters::OpenLetters;
 use crate::observe::disk::Space;
 use crate::observe::outages::{CLUSTER, Cause, Outage};
-use crate::observe::scrub::Record;
+use crate::observe::scrub::ScrubState;
 
 /// An alert quotes only the beginning of a dead letter's reason.
 const MAX_REASON_CHARACTERS: usize = 500;
@@ -90,7 +90,7 @@ pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Fi
 
 /// Reports the damage, and any difference between replicas, that the scrub has recorded for a pipeline. The
 /// name `CLUSTER` stands for the cluster's list of pipelines.
-pub(super) fn scrub_problems(name: &str, record: &Record) -> impl Iterator<Item = Finding> {
+pub(super) fn scrub_problems(name: &str, record: &ScrubState) -> impl Iterator<Item = Finding> {
     let damaged = record.damage.clone().map(|text| {
         let help = "A replica repairs itself once another server has an intact copy, so start those that are \
                     down. If they are lost, and the pipeline has stopped, run `disruptor cluster recover`. On a \

@@ -34,7 +34,7 @@ const DAY_POINTS: u64 = 720;
 
 /// The points of all pipelines.
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub(crate) struct MetricsHistory {
     pipelines: BTreeMap<String, Tracks>,
     /// The step of the last sample, or 0.
     last_step: u64,
@@ -174,7 +174,7 @@ impl Tracks {
     }
 }
 
-impl History {
+impl MetricsHistory {
     /// Returns the number of the step whose end is nearest to `time`. Step N ends `N * STEP_SECONDS` seconds
     /// after the Unix epoch.
     fn step(time: SystemTime) -> u64 {
@@ -233,8 +233,8 @@ mod tests {
 
     /// Builds a history with a sample every 10 seconds. Between samples, 1,000 events arrive and 900 are
     /// handled.
-    fn history(looks: u64) -> History {
-        let mut history = History::default();
+    fn history(looks: u64) -> MetricsHistory {
+        let mut history = MetricsHistory::default();
         for look in 0..looks {
             let now = time_of(1_800_000_000 + look * STEP_SECONDS);
             let elapsed = Duration::from_secs(STEP_SECONDS);

@@ -4,7 +4,8 @@ use disruptor_api::{PipelineHistory, PipelineSummary, ServerHistory, Span, Stage
 
 use super::series::{Point, Series};
 use super::{
-    DAY_POINTS, FIVE_MINUTE_POINTS, HOUR_POINTS, History, MERGED_POINTS, STEP_SECONDS, Track, Tracks, time_of,
+    DAY_POINTS, FIVE_MINUTE_POINTS, HOUR_POINTS, MERGED_POINTS, MetricsHistory, STEP_SECONDS, Track, Tracks,
+    time_of,
 };
 
 /// The steps in a response. Each step merges the same number of consecutive stored points.
@@ -20,7 +21,7 @@ struct Frame {
 impl Frame {
     /// Lays out a response for the time `span` that ends at the last sample. The response has at most
     /// `max_steps` steps, and each step merges the same number of stored points.
-    fn new(history: &History, span: Span, max_steps: Option<u64>) -> Self {
+    fn new(history: &MetricsHistory, span: Span, max_steps: Option<u64>) -> Self {
         let stored_in_span = match span {
             Span::Day => DAY_POINTS,
             Span::FiveMinutes => FIVE_MINUTE_POINTS,
@@ -96,7 +97,7 @@ fn latencies_of(points: &[Option<Point>], value: impl Fn(&Point) -> f32) -> Vec<
     points.iter().map(|point| point.as_ref().map(&value).filter(|latency| *latency > 0.0)).collect()
 }
 
-impl History {
+impl MetricsHistory {
     /// Returns the history of a pipeline, with at most `max_points` points.
     pub(crate) fn pipeline(&self, name: &str, span: Span, max_points: Option<u64>) -> PipelineHistory {
         let frame = Frame::new(self, span, max_points);

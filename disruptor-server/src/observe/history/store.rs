@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::series::{Point, Run, Series};
-use super::{DAY_POINTS, HOUR_POINTS, History, Track};
+use super::{DAY_POINTS, HOUR_POINTS, MetricsHistory, Track};
 
 #[derive(Serialize, Deserialize)]
 struct Line {
@@ -54,7 +54,7 @@ impl StoredSeries {
     }
 }
 
-impl History {
+impl MetricsHistory {
     /// Reads a history that [`encode`](Self::encode) produced, and skips damaged lines. If the file doesn't
     /// exist, the history is empty.
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
@@ -111,7 +111,7 @@ mod tests {
     fn a_saved_history_is_the_same_after_a_restart_and_damaged_lines_are_left_out() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("history.json");
-        let mut history = History::open(&path).expect("empty");
+        let mut history = MetricsHistory::open(&path).expect("empty");
         let track = history.pipelines.entry("orders".to_owned()).or_default();
         for step in 1_000..1_100_u16 {
             let point = Point { rate: f32::from(step % 7) * 0.1, backlog: 3.0, ..Point::default() };
@@ -120,7 +120,7 @@ mod tests {
         history.last_step = 1_099;
         let text = String::from_utf8(history.encode()).expect("UTF-8");
         std::fs::write(&path, format!("no JSON\n{text}{}", &text[..text.len() / 2])).expect("written");
-        let restored = History::open(&path).expect("read");
+        let restored = MetricsHistory::open(&path).expect("read");
         for span in [Span::Hour, Span::Day] {
             let before = history.pipeline("orders", span, None);
             assert!(before.published.iter().flatten().count() > 5, "{before:?}");
@@ -132,12 +132,12 @@ mod tests {
     fn a_line_that_is_not_utf8_is_left_out() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("history.json");
-        let mut history = History::default();
+        let mut history = MetricsHistory::default();
         history.pipelines.entry("orders".to_owned()).or_default();
         let mut file = b"\xff\n".to_vec();
         file.extend(history.encode());
         std::fs::write(&path, file).expect("written");
-        let restored = History::open(&path).expect("read");
+        let restored = MetricsHistory::open(&path).expect("read");
         assert!(restored.pipelines.contains_key("orders"));
     }
 }

@@ -16,7 +16,7 @@ use prometheus_client::registry::Registry;
 
 use super::Observer;
 use super::disk::DiskUse;
-use super::scrub::Record;
+use super::scrub::ScrubState;
 use super::source::{Sample, StageSample};
 use crate::util::lock;
 use tables::{GROUPS, INPUTS, Metric, PIPELINES, REPLICAS, Replica, SCRUBS, STAGES};
@@ -41,7 +41,7 @@ struct Scrape {
     replicas: Vec<Replica>,
     alerts: Vec<Alert>,
     disk: DiskUse,
-    scrubs: BTreeMap<String, Record>,
+    scrubs: BTreeMap<String, ScrubState>,
 }
 
 type Labels = Vec<(&'static str, String)>;

@@ -5,7 +5,7 @@ use std::time::UNIX_EPOCH;
 use disruptor_api::{GroupStatus, InputState, InputStatus, PipelineState, PipelineStatus, StageStatus};
 use disruptor_cluster::replication::{Details, Role, Status};
 
-use crate::observe::scrub::Record;
+use crate::observe::scrub::ScrubState;
 use crate::observe::source::StageSample;
 
 /// A metric's name after `disruptor_`, its help text, and the function that reads its value from a `T`.
@@ -77,7 +77,7 @@ pub(super) const REPLICAS: [Metric<Replica>; 7] = [
     ("replication_failovers_total", "Changes of leader that this server has seen", |it| it.details.failovers),
 ];
 
-pub(super) const SCRUBS: [Metric<Record>; 5] = [
+pub(super) const SCRUBS: [Metric<ScrubState>; 5] = [
     ("scrub_checked_timestamp_seconds", "When the last pass began that found no damage, or 0", |it| {
         it.checked_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok()).map_or(0, |it| it.as_secs())
     }),

@@ -12,7 +12,7 @@ use disruptor_engine::{Sequence, Stopper};
 use super::log::{Place, StageId, hash};
 use super::open::{Marker, Recorder};
 use super::signals::Attribution;
-use super::verdict::{Record, Verdict};
+use super::verdict::{CrashRecord, Verdict};
 use super::{Activity, PipelineCrashes};
 use crate::stages::handler::Failure;
 use crate::util::lock;
@@ -151,7 +151,7 @@ impl CrashGuard {
     }
 
     /// Returns the record of the stage's last crash, if its verdict applies at `place`.
-    fn crash_that_applies(&self, recorder: &Recorder, place: Place) -> Option<Record> {
+    fn crash_that_applies(&self, recorder: &Recorder, place: Place) -> Option<CrashRecord> {
         let crashed_at = self.crashed_at.get()?;
         if !verdict_applies(crashed_at, place.sequence) {
             return None;
@@ -161,8 +161,9 @@ impl CrashGuard {
 
     /// Returns why the stage must not retry the event or activity at which it last crashed, or `None` if it
     /// may retry.
-    fn refusal(&self, recorder: &Recorder, record: &Record) -> Option<Failure> {
-        let Record { place, signals: signals_here, kills, stage_signals: signals_anywhere, .. } = *record;
+    fn refusal(&self, recorder: &Recorder, record: &CrashRecord) -> Option<Failure> {
+        let CrashRecord { place, signals: signals_here, kills, stage_signals: signals_anywhere, .. } =
+            *record;
         let task = describe_task(place.sequence);
         let killed = format!(
             "the server's process was killed {kills} times while the stage was {task}, possibly because it \

@@ -27,7 +27,7 @@ use std::time::UNIX_EPOCH;
 pub(crate) use self::guard::CrashGuard;
 use self::log::hash;
 use self::open::Recorder;
-use self::verdict::{Record, Verdict};
+use self::verdict::{CrashRecord, Verdict};
 use crate::util::{self, lock};
 
 /// What a stage does between events. These values are stored in place of a sequence.
@@ -66,7 +66,7 @@ impl Drop for CrashWatch {
 
 /// Brings `records` up to date: drops the expired ones, and adds the previous process's crash, if it had one.
 /// Returns the number of crashes in a row, which is 0 after a clean stop.
-fn judge_previous_process(directory: &Path, records: &mut Vec<Record>, now: u64) -> u64 {
+fn judge_previous_process(directory: &Path, records: &mut Vec<CrashRecord>, now: u64) -> u64 {
     let crash = log::read_previous_crash(directory);
     verdict::expire(records, now);
     let Some(crash) = crash else { return 0 };
@@ -77,7 +77,7 @@ fn judge_previous_process(directory: &Path, records: &mut Vec<Record>, now: u64)
 }
 
 /// Whether a stage has yet to retry something that may have crashed the process.
-fn has_suspects(records: &[Record]) -> bool {
+fn has_suspects(records: &[CrashRecord]) -> bool {
     // A paused stage is a suspect too. It only waits before it retries.
     records.iter().any(|record| matches!(record.verdict, Verdict::Suspect | Verdict::Paused))
 }

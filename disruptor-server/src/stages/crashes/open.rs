@@ -9,7 +9,7 @@ use disruptor_engine::Stopper;
 
 use super::log::{self, Place, StageId};
 use super::records;
-use super::verdict::{Record, Verdict};
+use super::verdict::{CrashRecord, Verdict};
 use crate::stages::view::STOP_CHECK_INTERVAL;
 use crate::util::lock;
 
@@ -33,7 +33,7 @@ pub(super) struct Recorder {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    pub(super) records: Vec<Record>,
+    pub(super) records: Vec<CrashRecord>,
     /// Which slots of `.running` hold a marker.
     is_slot_used: Vec<bool>,
     turn: Option<Turn>,
@@ -52,7 +52,7 @@ struct Turn {
 impl State {
     /// Returns the record of a stage's last crash. Returns `None` if there is no record, or if the stage has
     /// since got past the event or activity at which it crashed.
-    pub(super) fn uncleared_record(&mut self, id: StageId) -> Option<&mut Record> {
+    pub(super) fn uncleared_record(&mut self, id: StageId) -> Option<&mut CrashRecord> {
         self.records.iter_mut().find(|record| record.place.id == id && record.verdict != Verdict::Cleared)
     }
 
@@ -89,7 +89,7 @@ impl State {
 }
 
 impl Recorder {
-    pub(super) fn new(directory: &Path, running_file: File, crashes: u64, records: Vec<Record>) -> Self {
+    pub(super) fn new(directory: &Path, running_file: File, crashes: u64, records: Vec<CrashRecord>) -> Self {
         Self {
             directory: directory.to_owned(),
             running_file,
@@ -118,10 +118,10 @@ impl Recorder {
     }
 
     /// Removes a pipeline's obsolete records, from the file too. `pipeline` is the hash of its name.
-    pub(super) fn forget_if(&self, pipeline: u64, is_obsolete: impl Fn(&Record) -> bool) {
+    pub(super) fn forget_if(&self, pipeline: u64, is_obsolete: impl Fn(&CrashRecord) -> bool) {
         let mut state = lock(&self.state);
         let count_before = state.records.len();
-        let must_go = |record: &Record| record.place.id.pipeline == pipeline && is_obsolete(record);
+        let must_go = |record: &CrashRecord| record.place.id.pipeline == pipeline && is_obsolete(record);
         state.records.retain(|record| !must_go(record));
         if state.records.len() < count_before {
             self.store(&state);

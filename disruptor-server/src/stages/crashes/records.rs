@@ -6,7 +6,7 @@ use std::path::Path;
 use disruptor_engine::files;
 use serde::{Deserialize, Serialize};
 
-use super::verdict::Record;
+use super::verdict::CrashRecord;
 use crate::util::log;
 
 const NAME: &str = ".crashes";
@@ -15,11 +15,11 @@ const VERSION: u32 = 1;
 #[derive(Serialize, Deserialize)]
 struct Stored {
     version: u32,
-    records: Vec<Record>,
+    records: Vec<CrashRecord>,
 }
 
 /// Returns no records if the file is missing, is damaged or has another version.
-pub(super) fn load(directory: &Path) -> Vec<Record> {
+pub(super) fn load(directory: &Path) -> Vec<CrashRecord> {
     let Ok(json) = fs::read(directory.join(NAME)) else { return Vec::new() };
     match serde_json::from_slice(&json) {
         Ok(Stored { version: VERSION, records }) => records,
@@ -28,7 +28,7 @@ pub(super) fn load(directory: &Path) -> Vec<Record> {
 }
 
 /// Replaces the file, or removes it if there are no records. A failure is only logged.
-pub(super) fn store(directory: &Path, records: &[Record]) {
+pub(super) fn store(directory: &Path, records: &[CrashRecord]) {
     let path = directory.join(NAME);
     let stored = if records.is_empty() {
         fs::remove_file(&path)

@@ -13,7 +13,7 @@ use disruptor_service::Isolation;
 
 use super::log::{Place, StageId, hash};
 use super::open::Recorder;
-use super::verdict::{Record, Verdict};
+use super::verdict::{CrashRecord, Verdict};
 use super::{Activity, PipelineCrashes, signals};
 use crate::util::lock;
 
@@ -63,7 +63,7 @@ impl ServiceCrashes {
 
     /// Whether a record is about a handler of this service that has raised too many fatal signals at one
     /// sequence. The handler must not run at that sequence again.
-    fn forbids_handler(&self, record: &Record) -> bool {
+    fn forbids_handler(&self, record: &CrashRecord) -> bool {
         record.place.id.pipeline == self.pipeline_hash && record.signals >= MAX_SIGNALS
     }
 
@@ -84,10 +84,10 @@ impl ServiceCrashes {
     }
 
     /// Fails if the service's recovery is halted, because the process has ended too often during it.
-    fn check_recovery(&self, records: &[Record]) -> Result<(), String> {
+    fn check_recovery(&self, records: &[CrashRecord]) -> Result<(), String> {
         let halted =
             records.iter().find(|it| it.place == self.recovery_place() && it.verdict == Verdict::Halted);
-        let Some(Record { kills, .. }) = halted else { return Ok(()) };
+        let Some(CrashRecord { kills, .. }) = halted else { return Ok(()) };
         Err(format!(
             "the server's process ended {kills} times while the service was recovering, possibly because it \
              ran out of memory"
@@ -96,7 +96,7 @@ impl ServiceCrashes {
 
     /// Returns the highest sequence at which a handler of this service has crashed too often to run again, or
     /// `Sequence::MIN` if there is none.
-    fn highest_forbidden_sequence(&self, records: &[Record]) -> Sequence {
+    fn highest_forbidden_sequence(&self, records: &[CrashRecord]) -> Sequence {
         let forbidding = records.iter().filter(|it| self.forbids_handler(it));
         forbidding.map(|it| it.place.sequence).max().unwrap_or(Sequence::MIN)
     }

@@ -46,7 +46,7 @@ pub(super) enum Verdict {
 
 /// The crashes of one stage, and the verdict on the last one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct CrashRecord {
     /// The place of the last crash.
     pub(super) place: Place,
     pub(super) verdict: Verdict,
@@ -61,7 +61,7 @@ pub(super) struct Record {
 }
 
 /// Drops the records that no longer matter.
-pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
+pub(super) fn expire(records: &mut Vec<CrashRecord>, now: u64) {
     records.retain(|record| {
         let age = now.saturating_sub(record.time);
         match record.verdict {
@@ -79,7 +79,7 @@ pub(super) fn expire(records: &mut Vec<Record>, now: u64) {
 
 /// Adds a crash to the records of the stages that were running, and gives each a new verdict. Only markers
 /// show which stages those were, so usually none is known for the first crash.
-pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
+pub(super) fn judge(records: &mut Vec<CrashRecord>, crash: &Crash, now: u64) {
     match crash.fatal {
         Some(fatal) => judge_signal(records, fatal, &crash.marked, now),
         None => judge_kill(records, &crash.marked, now),
@@ -87,7 +87,7 @@ pub(super) fn judge(records: &mut Vec<Record>, crash: &Crash, now: u64) {
 }
 
 /// Counts a kill against every stage that was `running`.
-fn judge_kill(records: &mut Vec<Record>, running: &[Place], now: u64) {
+fn judge_kill(records: &mut Vec<CrashRecord>, running: &[Place], now: u64) {
     for &place in running {
         let mut record = carry_over(records, place, now);
         record.kills += 1;
@@ -98,7 +98,7 @@ fn judge_kill(records: &mut Vec<Record>, running: &[Place], now: u64) {
 
 /// Counts a fatal signal against the stage that raised it. `fatal` names that stage, and what it was doing.
 /// The other stages that were `running` get a new verdict too, but nothing is added to their counts.
-fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now: u64) {
+fn judge_signal(records: &mut Vec<CrashRecord>, fatal: Place, running: &[Place], now: u64) {
     for &place in running.iter().filter(|place| place.id != fatal.id) {
         let mut bystander = carry_over(records, place, now);
         // A bystander normally becomes a `Suspect`, which retries alone. It is paused or halted instead if
@@ -118,9 +118,9 @@ fn judge_signal(records: &mut Vec<Record>, fatal: Place, running: &[Place], now:
 
 /// Removes the stage's earlier record from `records`, and returns a new one for a crash at `place`. The
 /// caller must count the crash in the new record, and add that record to `records`.
-fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
+fn carry_over(records: &mut Vec<CrashRecord>, place: Place, now: u64) -> CrashRecord {
     let mut record =
-        Record { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
+        CrashRecord { place, verdict: Verdict::Suspect, signals: 0, kills: 0, stage_signals: 0, time: now };
     let Some(index) = records.iter().position(|it| it.place.id == place.id) else { return record };
     let earlier = records.swap_remove(index);
     record.stage_signals = earlier.stage_signals;
@@ -133,7 +133,7 @@ fn carry_over(records: &mut Vec<Record>, place: Place, now: u64) -> Record {
 }
 
 /// Returns the verdict on the stage that has raised a fatal signal. Its record already counts that signal.
-fn verdict_on_culprit(record: &Record, ran_alone: bool) -> Verdict {
+fn verdict_on_culprit(record: &CrashRecord, ran_alone: bool) -> Verdict {
     let needed_signals = if ran_alone { SIGNALS_WHEN_ALONE } else { SIGNALS_AMONG_OTHERS };
     if record.signals >= needed_signals {
         // A negative sequence is an activity between events, which can't become a dead letter.
@@ -214,8 +214,14 @@ mod tests {
 
     #[test]
     fn only_a_halt_never_expires() {
-        let record =
-            |verdict| Record { place: at(1, 7), verdict, signals: 1, kills: 0, stage_signals: 1, time: 0 };
+        let record = |verdict| CrashRecord {
+            place: at(1, 7),
+            verdict,
+            signals: 1,
+            kills: 0,
+            stage_signals: 1,
+            time: 0,
+        };
         let mut records = [Cleared, Suspect, DeadLetter, Halted].map(record).to_vec();
         expire(&mut records, RELATED_SECONDS);
         assert_eq!(records.len(), 3);

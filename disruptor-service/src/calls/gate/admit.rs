@@ -10,7 +10,7 @@ use disruptor_journal::Sequence;
 use super::{Gate, Inner, message};
 use crate::base::error::CallError;
 use crate::base::sync::lock;
-use crate::calls::callers::{Connect, Target, Waiting};
+use crate::calls::callers::{Connect, ReplySink, Waiting};
 use crate::calls::clients::Mailbox;
 use crate::calls::pending::{Deadline, Pending, Promise, promise};
 use crate::stored::entry::{Entry, SAME_CLIENT};
@@ -278,9 +278,9 @@ impl<R> Gate<R> {
             inner.publish(inputs.iter().map(|input| message(input, caller)))?
         };
         let (promise, pending) = promise(deadline);
-        let target = Target::Batch { promise, so_far: Vec::with_capacity(count) };
+        let sink = ReplySink::Batch { promise, so_far: Vec::with_capacity(count) };
         let last_receipt = inner.last_call_receipt.as_ref().expect("it was published");
-        inner.callers.push(first, last_receipt, target);
+        inner.callers.push(first, last_receipt, sink);
         Ok(pending)
     }
 
@@ -312,7 +312,7 @@ impl<R> Gate<R> {
         );
         let first = inner.publish_after(Some(previous), calls)?;
         previous.clone_from(inner.last_call_receipt.as_ref().expect("it was published"));
-        inner.callers.push(first, previous, Target::Connection { mailbox: Arc::clone(mailbox), number });
+        inner.callers.push(first, previous, ReplySink::Connection { mailbox: Arc::clone(mailbox), number });
         Ok(())
     }
 

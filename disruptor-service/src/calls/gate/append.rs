@@ -13,7 +13,7 @@ use super::{Gate, Inner, Scheduled, kept_end, message};
 use crate::base::error::CallError;
 use crate::base::identity::Caller;
 use crate::base::sync::{self, lock};
-use crate::stored::entry::{Entry, Origin, OwnCall, Record, SessionEntry};
+use crate::stored::entry::{Entry, HashRecord, Origin, OwnCall, SessionEntry};
 
 /// Returns the encoded `origin` of each message from another service. In `entries`, such a message is an
 /// `Entry::Call`. Panics if `entries` mixes messages with other entries.
@@ -85,7 +85,7 @@ impl<R> Gate<R> {
         if let Some(time) = time {
             message = message.time(time);
         }
-        if let Entry::Hashes(Record { schedule_hash: Some(hash), .. }) = entry {
+        if let Entry::Hashes(HashRecord { schedule_hash: Some(hash), .. }) = entry {
             message = message.version(hash);
         }
         if let Some(kind) = kind {

@@ -80,7 +80,7 @@ pub(crate) struct Link {
     writing: Mutex<()>,
     /// Held from the start of a read until the messages have been added to the ports. So if a thread holds
     /// this lock and finds the socket empty, everything that was sent is already in the ports.
-    inbox: Mutex<Inbox>,
+    read_buffer: Mutex<ReadBuffer>,
     /// `None` once the link is closed.
     queries: Mutex<Option<Queries>>,
     lease_requests: Requests,
@@ -95,7 +95,7 @@ struct Queries {
 }
 
 #[derive(Default)]
-struct Inbox {
+struct ReadBuffer {
     /// The start of a frame that hasn't arrived completely.
     bytes: Vec<u8>,
     /// The chunks of each worker's state that have arrived.
@@ -150,7 +150,7 @@ impl Link {
             names,
             stream,
             writing: Mutex::default(),
-            inbox: Mutex::default(),
+            read_buffer: Mutex::default(),
             queries: Mutex::new(Some(Queries::default())),
             lease_requests: Requests::new(),
             is_ready: Flag::default(),
@@ -219,11 +219,11 @@ impl Link {
     /// Updates `ports` with the messages that have arrived. If the connection is closed or can't be read,
     /// this reports the stage process as gone, and returns `Break`.
     fn receive_or_end(&self, ports: &Ports) -> ControlFlow<()> {
-        let mut inbox = lock(&self.inbox);
+        let mut read_buffer = lock(&self.read_buffer);
         // The caller has just waited for the socket to become readable, but another thread may have read
         // those bytes since. So check again, while holding the lock.
         let was_readable = wait_until_readable(&self.stream, Some(Duration::ZERO));
-        match self.read_and_handle(&mut inbox, ports) {
+        match self.read_and_handle(&mut read_buffer, ports) {
             // A socket that is readable but returns no bytes has been closed.
             Ok(0) if was_readable => self.report_gone(ports, &"its connection was closed"),
             Ok(_) => return ControlFlow::Continue(()),
@@ -244,7 +244,7 @@ impl Link {
     /// Updates `ports` with the messages that have arrived, without waiting for more. Fails the run if the
     /// socket can't be read, or if an earlier send has failed.
     fn receive(&self, ports: &Ports) {
-        match self.read_and_handle(&mut lock(&self.inbox), ports) {
+        match self.read_and_handle(&mut lock(&self.read_buffer), ports) {
             // A send fails, for example, if the socket stays full.
             Ok(_) if self.has_send_failed.get() => self.report_gone(ports, &"it doesn't read its messages"),
             Ok(_) => {}
@@ -268,9 +268,9 @@ impl Link {
         drop(queries);
     }
 
-    fn read_and_handle(&self, inbox: &mut Inbox, ports: &Ports) -> io::Result<usize> {
-        let bytes_read = self.append_available(&mut inbox.bytes)?;
-        self.handle_complete_messages(inbox, ports)?;
+    fn read_and_handle(&self, read_buffer: &mut ReadBuffer, ports: &Ports) -> io::Result<usize> {
+        let bytes_read = self.append_available(&mut read_buffer.bytes)?;
+        self.handle_complete_messages(read_buffer, ports)?;
         Ok(bytes_read)
     }
 
@@ -288,10 +288,10 @@ impl Link {
         Ok(available)
     }
 
-    /// Handles each complete message in the inbox, and removes it. A message that can't be decoded is an
+    /// Handles each complete message in the buffer, and removes it. A message that can't be decoded is an
     /// error, but the later ones are still handled.
-    fn handle_complete_messages(&self, inbox: &mut Inbox, ports: &Ports) -> io::Result<()> {
-        let Inbox { bytes, state_chunks } = inbox;
+    fn handle_complete_messages(&self, read_buffer: &mut ReadBuffer, ports: &Ports) -> io::Result<()> {
+        let ReadBuffer { bytes, state_chunks } = read_buffer;
         let mut rest = &bytes[..];
         let mut result = Ok(());
         while let Some((json, payload)) = message::take(&mut rest) {

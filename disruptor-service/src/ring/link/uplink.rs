@@ -121,9 +121,9 @@ impl Writer {
 
     fn put_effect_changes(&mut self, ports: &Ports) {
         for (effect, (port, sent_position)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
-            let follow_ups = Vec::from(port.change_outbox(|outbox| std::mem::take(&mut outbox.calls)));
-            // Calls in the outbox hold the effect's position back. So read the position only after
-            // `change_outbox` has emptied the outbox.
+            let follow_ups = Vec::from(port.change_queue(|queue| std::mem::take(&mut queue.calls)));
+            // Calls in the queue hold the effect's position back. So read the position only after
+            // `change_queue` has emptied the queue.
             let next = port.position();
             if next > *sent_position || !follow_ups.is_empty() {
                 *sent_position = next;

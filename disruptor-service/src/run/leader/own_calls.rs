@@ -13,7 +13,7 @@ use crate::base::error::CallError;
 use crate::base::failure::Failure;
 use crate::base::sync::{duration_nanos, lock, time};
 use crate::handler::follow_up::FollowUpCall;
-use crate::ring::effect_port::{EffectPort, Outbox};
+use crate::ring::effect_port::{EffectPort, FollowUpQueue};
 use crate::stages::MAX_DUE_CALLS;
 use crate::stored::effect_names::origin_of;
 use crate::stored::entry::{Entry, Origin, OwnCall};
@@ -289,9 +289,9 @@ impl FollowUps {
             return Ok(NO_SLEEP_LIMIT);
         }
         let committed_batch = self.in_flight.take();
-        // The calls of `committed_batch` stay in the outbox until they are removed below. So if the outbox is
+        // The calls of `committed_batch` stay in the queue until they are removed below. So if the queue is
         // empty, there is nothing to remove either.
-        if lock(&port.outbox).calls.is_empty() {
+        if lock(&port.queue).calls.is_empty() {
             return Ok(NO_SLEEP_LIMIT);
         }
         let committed_calls = committed_batch.map_or(0, |batch| batch.calls);
@@ -320,7 +320,7 @@ impl FollowUps {
     }
 }
 
-/// Removes the calls that the log already has from an effect's outbox, and returns a copy of the next batch.
+/// Removes the calls that the log already has from an effect's queue, and returns a copy of the next batch.
 /// `committed` is the number of calls in the batch that has just been committed.
 fn remove_logged_and_copy_next_batch<D: Declaration>(
     leading: &Leading<'_, D>,
@@ -328,12 +328,12 @@ fn remove_logged_and_copy_next_batch<D: Declaration>(
     committed: usize,
 ) -> Result<Vec<OwnCall>, Failure> {
     let max_calls = MAX_FOLLOW_UPS.min(leading.log.ring_size());
-    let calls: Vec<_> = port.change_outbox(|outbox| {
-        remove_logged_calls(outbox, committed);
-        // The batch is a copy, because its calls stay in the outbox until they are committed.
-        outbox.calls.iter().take(max_calls).cloned().collect()
+    let calls: Vec<_> = port.change_queue(|queue| {
+        remove_logged_calls(queue, committed);
+        // The batch is a copy, because its calls stay in the queue until they are committed.
+        queue.calls.iter().take(max_calls).cloned().collect()
     });
-    // Calls in the outbox hold back the effect's position in the log. After the removal, `change_outbox` may
+    // Calls in the queue hold back the effect's position in the log. After the removal, `change_queue` may
     // have advanced the position, so write it.
     if let Some(position) = &port.stored_position {
         position.write().map_err(Failure::storage)?;
@@ -341,18 +341,18 @@ fn remove_logged_and_copy_next_batch<D: Declaration>(
     Ok(follow_up_entries(leading, port, calls))
 }
 
-/// Removes from the outbox the calls that the log already has. The first `committed_calls` have just been
+/// Removes from the queue the calls that the log already has. The first `committed_calls` have just been
 /// committed.
-fn remove_logged_calls(outbox: &mut Outbox, committed_calls: usize) {
-    // An effect can run again for the same entry, and then repeats its calls. The outbox is sorted by
+fn remove_logged_calls(queue: &mut FollowUpQueue, committed_calls: usize) {
+    // An effect can run again for the same entry, and then repeats its calls. The queue is sorted by
     // `cause`, so the calls up to `last_logged_cause` are the duplicates.
-    let duplicate_calls = match outbox.last_logged_cause {
-        Some(last_logged) => outbox.calls.partition_point(|call| call.cause <= last_logged),
+    let duplicate_calls = match queue.last_logged_cause {
+        Some(last_logged) => queue.calls.partition_point(|call| call.cause <= last_logged),
         None => 0,
     };
-    // Both numbers count from the front of the outbox, so the larger one includes the other.
+    // Both numbers count from the front of the queue, so the larger one includes the other.
     let logged_calls = duplicate_calls.max(committed_calls);
-    outbox.calls.drain(..logged_calls);
+    queue.calls.drain(..logged_calls);
 }
 
 fn follow_up_entries<D: Declaration>(

@@ -1,6 +1,6 @@
 //! Ends a recovery: waits for the replay, and makes the run a standby, or live.
 //!
-//! A new leader must have handled every call that the old leader has answered. So its target is the end of
+//! A new leader must have handled every call that the old leader has answered. So its goal is the end of
 //! its log, and not only what it knows to be committed. Going live then has a fixed order:
 //!
 //! 1. The stored outputs and snapshots must follow from the log. Otherwise a part of the log is missing, and
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_journal::Sequence;
 
-use super::{POLL_INTERVAL, Run, StoredSnapshot, Target};
+use super::{CatchUpGoal, POLL_INTERVAL, Run, StoredSnapshot};
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind, RunError};
 use crate::base::status::Phase;
@@ -29,20 +29,20 @@ use crate::stored::source::Source;
 
 impl<D: Declaration> Run<D> {
     /// Checks on the replay of a run that isn't live, and returns how long the supervisor may sleep before it
-    /// calls this again. Once the replay has reached `target.end`, the run goes live if this replica leads,
+    /// calls this again. Once the replay has reached `goal.end`, the run goes live if this replica leads,
     /// and otherwise becomes a standby.
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
         self.retarget_if_elected();
         self.apply_leaders_notes()?;
         self.follow_builds()?;
         self.renew_target();
-        if self.shared.gate.processed() < self.target.end {
-            // The collector, which sends the wake-up at `target.end`, may be idle. A marker makes it run.
+        if self.shared.gate.processed() < self.goal.end {
+            // The collector, which sends the wake-up at `goal.end`, may be idle. A marker makes it run.
             self.handle.send_marker();
             return Ok(POLL_INTERVAL);
         }
         self.end_replay();
-        if self.target.leads {
+        if self.goal.leads {
             self.go_live()?;
             return Ok(Duration::ZERO);
         }
@@ -57,13 +57,13 @@ impl<D: Declaration> Run<D> {
     }
 
     /// If this replica has just become the leader, extends the replay to the end of the log. A standby's
-    /// `target.end` covers only what was committed when the run started.
+    /// `goal.end` covers only what was committed when the run started.
     fn retarget_if_elected(&mut self) {
-        if !self.target.leads && self.handle.ports.signals.leads.get() {
-            self.target = Target { leads: true, end: self.log.next_sequence() };
+        if !self.goal.leads && self.handle.ports.signals.leads.get() {
+            self.goal = CatchUpGoal { leads: true, end: self.log.next_sequence() };
             self.shared.update(|current| {
                 current.status.phase = Phase::Recovering;
-                current.status.recovery_to = self.target.end;
+                current.status.recovery_to = self.goal.end;
             });
         }
     }
@@ -78,14 +78,14 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Arranges for the supervisor to be woken once the replay has reached `target.end`.
+    /// Arranges for the supervisor to be woken once the replay has reached `goal.end`.
     fn renew_target(&mut self) {
-        // A disk failure may have shortened the log since `target.end` was set.
-        self.target.end = self.log.next_sequence().min(self.target.end);
-        self.handle.ports.wake_at_sequence.set(self.target.end);
+        // A disk failure may have shortened the log since `goal.end` was set.
+        self.goal.end = self.log.next_sequence().min(self.goal.end);
+        self.handle.ports.wake_at_sequence.set(self.goal.end);
     }
 
-    /// Cancels the wake-up at `target.end`, and tells the service's `Isolation` that the recovery is over.
+    /// Cancels the wake-up at `goal.end`, and tells the service's `Isolation` that the recovery is over.
     fn end_replay(&self) {
         let ports = &self.handle.ports;
         ports.cancel_wake_at_sequence();

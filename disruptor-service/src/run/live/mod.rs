@@ -56,7 +56,7 @@ pub(super) struct Holds {
 /// One start of the service's ring, stages and threads. A run lasts from a recovery to a failure or a stop.
 pub(super) struct Run<D: Declaration> {
     preconditions: Preconditions,
-    target: Target,
+    goal: CatchUpGoal,
     shared: Arc<Shared<D>>,
     log: Stream,
     handle: Arc<RunHandle>,
@@ -91,7 +91,7 @@ enum FollowUps {
 }
 
 /// Where a recovery ends.
-struct Target {
+struct CatchUpGoal {
     /// True once the run has seen that this replica leads.
     leads: bool,
     end: Sequence,
@@ -131,7 +131,7 @@ impl<D: Declaration> Run<D> {
         Self {
             has_requested_snapshot: false,
             retention_age: shortest_age,
-            target: Target { leads: false, end: log.committed() },
+            goal: CatchUpGoal { leads: false, end: log.committed() },
             preconditions,
             shared,
             log,

@@ -25,7 +25,7 @@ const MAX_LISTED_BREAKS: usize = 10;
 /// first. The log may still hold data of the first one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub(crate) struct History(pub(crate) BTreeMap<String, Vec<RecordedType>>);
+pub(crate) struct TypeHistory(pub(crate) BTreeMap<String, Vec<RecordedType>>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecordedType {
@@ -46,7 +46,7 @@ pub(crate) enum Rollback {
     JudgedByTypes,
 }
 
-impl History {
+impl TypeHistory {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

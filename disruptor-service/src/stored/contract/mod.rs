@@ -13,7 +13,7 @@ mod types;
 use disruptor_journal::{BoxError, Decode};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
-pub(crate) use history::{FieldCheck, History, INPUT, RAW_INPUT, REPLY, Rollback, STATE_PREFIX};
+pub(crate) use history::{FieldCheck, INPUT, RAW_INPUT, REPLY, Rollback, STATE_PREFIX, TypeHistory};
 pub use message::Input;
 pub use types::{Codec, CodecOf, OwnCodec, Shaped, StoredType};
 

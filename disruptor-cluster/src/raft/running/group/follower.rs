@@ -7,9 +7,9 @@ use std::time::Duration;
 use disruptor_engine::Sequence;
 use tokio::time::Instant;
 
-use super::run::{Run, Woken};
+use super::open_replica::{OpenReplica, Woken};
 use super::{Group, Next};
-use crate::raft::formats::message::Call;
+use crate::raft::formats::message::Rpc;
 use crate::raft::running::replica::Following;
 use crate::raft::running::turns::TURN_INTERVAL;
 use crate::replication::Status;
@@ -17,13 +17,14 @@ use crate::replication::Status;
 /// A leader that has just been dialled needs some time to dial back.
 const MAX_UNREACHED_TIME: Duration = Duration::from_secs(2);
 
-/// How often a replica that wants to lead asks for a handover. The leader ignores a request that is too early.
+/// How often a replica that wants to lead asks for a handover. The leader ignores a request that is too
+/// early.
 const HANDOVER_INTERVAL: Duration = TURN_INTERVAL.saturating_mul(5);
 
 impl Group {
     /// Runs until the replica must stop or be opened again, and leads whenever Raft elects it.
-    pub(super) async fn follow_or_lead(&mut self, run: &mut Run<'_>) -> io::Result<Next> {
-        let replica = Arc::clone(&run.replica);
+    pub(super) async fn follow_or_lead(&mut self, open: &mut OpenReplica<'_>) -> io::Result<Next> {
+        let replica = Arc::clone(&open.replica);
         let mut following = replica.following.subscribe();
         let mut asked_at = None::<Instant>;
         // When the leader could last connect to this replica, or there was no leader.
@@ -31,26 +32,26 @@ impl Group {
         // This outlasts the leader, so that losing it doesn't reset the lag.
         let mut leader_end = None;
         loop {
-            self.offer_stream_to_host(run).await;
+            self.offer_stream_to_host(open).await;
             if let Some(vote) = replica.leading() {
                 assert!(self.host_has_stream, "a leader has a history, so its host has the stream");
-                match Box::pin(self.lead(run, vote)).await? {
+                match Box::pin(self.lead(open, vote)).await? {
                     Some(next) => return Ok(next),
                     None => continue,
                 }
             }
             // A standby's stream refuses events anyway, and with the right reason.
-            run.refuse_events(None);
+            open.refuse_events(None);
             let leader = following.borrow_and_update().clone();
-            let committed = run.store.stream.committed();
+            let committed = open.store.stream.committed();
             let has_left = self.wishes.leave.is_some() && leader.view().is_some_and(|view| !view.is_member);
             if has_left || self.wishes.is_time_to_stop() {
                 return Ok(Next::Stop);
             }
-            self.tell_host_once_restored(run, leader.end().is_some_and(|end| committed >= end)).await;
-            let fitness = self.assess_and_report_fitness(run)?;
+            self.tell_host_once_restored(open, leader.end().is_some_and(|end| committed >= end)).await;
+            let fitness = self.assess_and_report_fitness(open)?;
             if self.wishes.promote.or(self.wishes.leave).or(self.wishes.resolve).is_some() {
-                run.hurry();
+                open.hurry();
             }
             if fitness.is_ready()
                 && self.wishes.promote.is_some_and(|until| Instant::now() < until)
@@ -59,7 +60,7 @@ impl Group {
             {
                 asked_at = Some(Instant::now());
                 // This queues the request at once. Only the future of the reply is dropped.
-                drop(replica.call(&leader, Call::HandOver(replica.id)));
+                drop(replica.call(&leader, Rpc::HandOver(replica.id)));
             }
             leader_end = leader.end().or(leader_end);
             if leader.view().is_none_or(|view| view.is_reached) {
@@ -77,10 +78,10 @@ impl Group {
                 problem: rival.or(fitness.problem).or(unreached),
                 ..Status::default()
             };
-            self.show_following(run, leader, leader_end, status);
+            self.show_following(open, leader, leader_end, status);
             tokio::select! {
                 biased;
-                woken = self.wait(run) => if let Woken::End(next) = woken { return next },
+                woken = self.wait(open) => if let Woken::End(next) = woken { return next },
                 _ = following.changed() => {}
             }
         }
@@ -89,12 +90,12 @@ impl Group {
     /// Adds the leader and the lag to a follower's status, and publishes it.
     fn show_following(
         &mut self,
-        run: &Run<'_>,
+        open: &OpenReplica<'_>,
         leader: Following,
         leader_end: Option<Sequence>,
         mut status: Status,
     ) {
-        let replica = &run.replica;
+        let replica = &open.replica;
         let snapshot_end = replica.machine.state().copying_up_to;
         let furthest_end = snapshot_end.max(replica.machine.log.state().events_end()).max(leader_end);
         status.lag = (furthest_end.unwrap_or(0) - status.next).max(0) as u64;
@@ -115,7 +116,7 @@ impl Group {
             }
             Following::Nobody { reason } => status.problem = status.problem.or(reason),
         }
-        self.show_details(run, None);
+        self.show_details(open, None);
         self.publish_status(is_available, |old| *old = status);
     }
 }

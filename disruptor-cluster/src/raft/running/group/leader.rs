@@ -21,7 +21,7 @@ use futures_util::future::try_join;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::fitness::Fitness;
-use super::run::{Run, Woken};
+use super::open_replica::{OpenReplica, Woken};
 use super::{Group, Next};
 use crate::raft::decisions::voters::MAX_ABSENCE;
 use crate::raft::formats::types::{Ballot, Id, Key, Members, ReplicaId, next_index};
@@ -141,8 +141,8 @@ impl Leadership {
         })
     }
 
-    /// Whether a majority has lately followed this leader. A recent commit proves that. Mere connections don't,
-    /// because the connected servers may follow a newer leader.
+    /// Whether a majority has lately followed this leader. A recent commit proves that. Mere connections
+    /// don't, because the connected servers may follow a newer leader.
     fn is_followed(&self, turn: &Turn) -> bool {
         let limit = MAX_UNFOLLOWED_TIME.max(self.lease);
         let has_followed =
@@ -202,8 +202,12 @@ impl Leadership {
 impl Group {
     /// Runs until the leadership under `vote` ends. `None` means that the replica can follow with its files
     /// still open, which is possible only if it has never served.
-    pub(super) async fn lead(&mut self, run: &mut Run<'_>, vote: Ballot) -> io::Result<Option<Next>> {
-        let replica = Arc::clone(&run.replica);
+    pub(super) async fn lead(
+        &mut self,
+        open: &mut OpenReplica<'_>,
+        vote: Ballot,
+    ) -> io::Result<Option<Next>> {
+        let replica = Arc::clone(&open.replica);
         let settings = &replica.endpoint.settings;
         tracing::info!(node = settings.node, group = replica.key.name, term = vote.term, "elected");
         if self.key == Key::LIST {
@@ -235,21 +239,21 @@ impl Group {
             last_progress_at: now,
         };
         while replica.leading() == Some(vote) {
-            let turn = self.begin_turn(run, &mut leadership).await?;
-            // Only now is the whole log applied, while no new event can be committed. A log that lacks events of
-            // the journal is from an earlier time, as in a slow copy of a running server.
+            let turn = self.begin_turn(open, &mut leadership).await?;
+            // Only now is the whole log applied, while no new event can be committed. A log that lacks events
+            // of the journal is from an earlier time, as in a slow copy of a running server.
             if turn.is_current
                 && !leadership.has_served
-                && run.store.stream.committed() > replica.machine.state().applied.next
+                && open.store.stream.committed() > replica.machine.state().applied.next
             {
                 return Ok(Some(Next::Open(Repair::Forget("its Raft log is older than its journal"))));
             }
             if leadership.handover_at.is_none() {
-                self.begin_handover_if_due(run, &mut leadership, &turn);
+                self.begin_handover_if_due(open, &mut leadership, &turn);
             }
             if leadership.should_serve(&turn) {
                 leadership.has_served = true;
-                leadership.proposing = Some(self.spawn_serving(run, vote));
+                leadership.proposing = Some(self.spawn_serving(open, vote));
             }
             // Without a majority, the accepted events can't be committed, so waiting wouldn't help.
             if let Some(deadline) = leadership.handover_at
@@ -259,10 +263,10 @@ impl Group {
             }
             let is_current = turn.is_current;
             let is_serving = *phase.borrow_and_update() == Phase::Serving;
-            self.end_turn(run, &leadership, turn, is_serving);
+            self.end_turn(open, &leadership, turn, is_serving);
             let woken = tokio::select! {
                 biased;
-                woken = self.wait(run) => woken,
+                woken = self.wait(open) => woken,
                 Some(ended) = async { Some((&mut leadership.proposing.as_mut()?.0).await) } => {
                     leadership.proposing = None;
                     let ended = ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
@@ -283,7 +287,11 @@ impl Group {
         Ok(leadership.has_served.then_some(REOPEN))
     }
 
-    async fn begin_turn(&mut self, run: &mut Run<'_>, leadership: &mut Leadership) -> io::Result<Turn> {
+    async fn begin_turn(
+        &mut self,
+        open: &mut OpenReplica<'_>,
+        leadership: &mut Leadership,
+    ) -> io::Result<Turn> {
         let replica = &leadership.replica;
         let now = Instant::now();
         let last_applied = replica.machine.state().applied.last;
@@ -294,9 +302,9 @@ impl Group {
             if replica.machine.state().is_mid_catch_up {
                 replica.machine.unblock(Shared::end_catch_up).await?;
             }
-            self.tell_host_once_restored(run, is_current).await;
+            self.tell_host_once_restored(open, is_current).await;
         }
-        let fitness = self.assess_and_report_fitness(run)?;
+        let fitness = self.assess_and_report_fitness(open)?;
         let successors = replica.successors(&members);
         let has_majority = members.is_majority(|id| leadership.counts_for_majority(&members, id));
         let turn = Turn { now, members, is_current, fitness, successors, has_majority };
@@ -305,7 +313,7 @@ impl Group {
     }
 
     /// If the leadership should end, closes the stream to new events.
-    fn begin_handover_if_due(&self, run: &Run<'_>, leadership: &mut Leadership, turn: &Turn) {
+    fn begin_handover_if_due(&self, open: &OpenReplica<'_>, leadership: &mut Leadership, turn: &Turn) {
         // A leader that is leaving keeps leading until it has a successor, or until its deadline.
         let leave = self.wishes.leave.filter(|deadline| !turn.successors.is_empty() || turn.now >= *deadline);
         let stop = self.wishes.stop.or(leave);
@@ -318,18 +326,18 @@ impl Group {
         {
             leadership.handover_at = stop.or(Some(turn.now + HANDOVER_TIME));
             if leadership.has_served {
-                let stream = run.store.stream.clone();
+                let stream = open.store.stream.clone();
                 self.node.endpoint.world.run(Box::new(move || stream.close()));
             }
         }
     }
 
     /// Lets the stream accept events, and proposes its changes until it is closed.
-    fn spawn_serving(&self, run: &Run<'_>, vote: Ballot) -> Task<io::Result<()>> {
-        let replica = Arc::clone(&run.replica);
+    fn spawn_serving(&self, open: &OpenReplica<'_>, vote: Ballot) -> Task<io::Result<()>> {
+        let replica = Arc::clone(&open.replica);
         let host = Arc::clone(&self.host);
-        let stream = run.store.stream.clone();
-        let notes = run.store.notes.clone();
+        let stream = open.store.stream.clone();
+        let notes = open.store.notes.clone();
         let earlier = replica.machine.state().leading.replace(vote);
         assert!(earlier.is_none(), "a stream is opened again before it leads again");
         let applied = replica.machine.state().applied.clone();
@@ -385,21 +393,28 @@ impl Group {
     }
 
     /// Sets whether the stream refuses events, and publishes the status.
-    fn end_turn(&mut self, run: &mut Run<'_>, leadership: &Leadership, turn: Turn, is_serving: bool) {
+    fn end_turn(
+        &mut self,
+        open: &mut OpenReplica<'_>,
+        leadership: &Leadership,
+        turn: Turn,
+        is_serving: bool,
+    ) {
         let replica = &leadership.replica;
         let rival = replica.rival(&self.node);
         let stronger_rival = rival.as_ref().filter(|it| it.prevails).map(|it| it.alert.clone());
-        run.refuse_events(stronger_rival.clone().or_else(|| replica.lack_of_room(&turn.members)));
-        let warning = rival.map_or_else(|| run.refusal.clone(), |it| (!it.prevails).then_some(it.alert));
+        open.refuse_events(stronger_rival.clone().or_else(|| replica.lack_of_room(&turn.members)));
+        let warning = rival.map_or_else(|| open.refusal.clone(), |it| (!it.prevails).then_some(it.alert));
         let mut status =
-            Status { epoch: leadership.vote.term, next: run.store.stream.committed(), ..Status::default() };
-        // Until it serves, a leader shows as a standby. It can still lose its term, and needs its wishes then.
+            Status { epoch: leadership.vote.term, next: open.store.stream.committed(), ..Status::default() };
+        // Until it serves, a leader shows as a standby. It can still lose its term, and needs its wishes
+        // then.
         if is_serving {
             let settings = &replica.endpoint.settings;
             (status.role, status.leader, status.url) =
                 (Role::Leader, Some(settings.node.clone()), Some(settings.url.clone()));
             self.wishes.promote = None;
-            if std::mem::take(&mut run.has_new_history) {
+            if std::mem::take(&mut open.has_new_history) {
                 self.wishes.resolve = None;
             }
         }
@@ -411,13 +426,13 @@ impl Group {
         let group_problem = lacks_majority.then(|| replica.describe_minority()).or(stronger_rival);
         let is_available = is_serving && leadership.handover_at.is_none() && group_problem.is_none();
         if !is_available || !turn.fitness.is_ready() || self.wishes.leave.is_some() {
-            run.hurry();
+            open.hurry();
         }
         status.problem = group_problem.or(turn.fitness.problem).or(match turn.fitness.readiness {
             Readiness::Barred(reason) if !is_serving => Some(reason),
             _ => None,
         });
-        self.show_details(run, warning);
+        self.show_details(open, warning);
         self.publish_status(is_available, |old| *old = status);
     }
 }

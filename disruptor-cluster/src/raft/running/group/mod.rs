@@ -5,7 +5,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `run` | the state of a run, and what its task waits for |
+//! | `open_replica` | the state of a run, and what its task waits for |
 //! | `fitness` | how fit the replica is to lead, and the damage that it has |
 //! | `leader`, `follower` | the two roles |
 //! | `opening` | begins and ends a run |
@@ -13,8 +13,8 @@
 mod fitness;
 mod follower;
 mod leader;
+mod open_replica;
 mod opening;
-mod run;
 
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
@@ -28,10 +28,10 @@ use super::heal::{Healer, Unhealed};
 use super::node::Node;
 use crate::raft::decisions::voters::MIN_VOTERS;
 use crate::raft::formats::types::Key;
-use crate::raft::storage::site::Site;
+use crate::raft::storage::replica_directory::ReplicaDirectory;
 use crate::raft::storage::store::Repair;
 use crate::replication::{Command, Host, Status, StatusPublisher};
-use run::Run;
+use open_replica::OpenReplica;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
 
@@ -74,7 +74,7 @@ impl Wishes {
 
 pub(super) struct Group {
     node: Arc<Node>,
-    site: Arc<Site>,
+    replica_directory: Arc<ReplicaDirectory>,
     key: Key,
     /// A job holds the lock for as long as it calls the host, so this task never waits for the lock.
     host: Arc<Mutex<Box<dyn Host>>>,
@@ -104,7 +104,7 @@ impl Drop for Counted {
 impl Group {
     pub(super) fn new(
         node: Arc<Node>,
-        site: Arc<Site>,
+        replica_directory: Arc<ReplicaDirectory>,
         host: Box<dyn Host>,
         commands: mpsc::Receiver<Command>,
         status_publisher: StatusPublisher,
@@ -114,8 +114,8 @@ impl Group {
         let host = Arc::new(Mutex::new(host));
         Self {
             node,
-            key: site.key.clone(),
-            site,
+            key: replica_directory.key.clone(),
+            replica_directory,
             host,
             host_has_stream: false,
             commands,
@@ -159,15 +159,16 @@ impl Group {
                 }
             }
         }
-        let Self { node, site, host, .. } = self;
-        // A later group with the same key may have replaced this site.
-        lock(&node.sites).retain(|_, listed| listed.as_ptr() != Arc::as_ptr(&site));
+        let Self { node, replica_directory, host, .. } = self;
+        // A later group with the same key may have replaced this entry.
+        lock(&node.replica_directories)
+            .retain(|_, listed| listed.as_ptr() != Arc::as_ptr(&replica_directory));
         // Dropping the host runs the application's code, which may block.
         node.endpoint.world.unblock(move || drop(host)).await;
     }
 
     fn healer(&self, unhealed: Unhealed) -> Healer {
-        Healer::new(Arc::clone(&self.site), Arc::clone(&self.node.endpoint), unhealed)
+        Healer::new(Arc::clone(&self.replica_directory), Arc::clone(&self.node.endpoint), unhealed)
     }
 
     /// Returns `None` while a job on another thread is calling the host.
@@ -204,15 +205,15 @@ impl Group {
 
     /// Publishes the replica's details: the voters, a warning for the operator, and whether the command
     /// `cluster resolve` is still in progress. A leader also logs a change of the voters.
-    fn show_details(&mut self, run: &Run<'_>, warning: Option<String>) {
-        let voters = run.replica.voter_names();
+    fn show_details(&mut self, open: &OpenReplica<'_>, warning: Option<String>) {
+        let voters = open.replica.voter_names();
         let has_few = (1..MIN_VOTERS).contains(&voters.len())
             && self.node.endpoint.settings.expected_nodes() >= MIN_VOTERS;
         let warning = warning.or_else(|| has_few.then(|| FEW_VOTERS.to_owned()));
-        if run.replica.leading().is_some() && self.status_publisher.details.borrow().voters != voters {
+        if open.replica.leading().is_some() && self.status_publisher.details.borrow().voters != voters {
             self.log_queue.push(format!("the voters are {}", voters.join(", ")));
         }
-        let members = run.replica.member_names();
+        let members = open.replica.member_names();
         self.status_publisher.details.send_modify(|details| {
             details.voters = voters;
             details.members = members;
@@ -236,7 +237,7 @@ impl Group {
                 self.wishes.resolve = Some(asked_at + RESOLVE_TIMEOUT);
                 // `Resolve` makes this replica the only voter, and for that the replica must be able to open.
                 // So let it drop damaged data that no other replica can repair.
-                self.site.allow_dropping_damage();
+                self.replica_directory.allow_dropping_damage();
             }
             Some(Command::Scrub) => self.wishes.scrub = true,
             Some(Command::Leave(limit)) => self.wishes.leave = deadline_in(limit),

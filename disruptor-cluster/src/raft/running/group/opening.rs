@@ -10,14 +10,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::fitness::STALLED;
-use super::run::Run;
+use super::open_replica::OpenReplica;
 use super::{Group, Next};
 use crate::raft::formats::message::Report;
 use crate::raft::formats::types::{DiskId, Key};
 use crate::raft::running::node::Node;
 use crate::raft::running::replica::{Following, Order, Phase, Raft, Replica, SUPERSEDED};
-use crate::raft::storage::site::Site;
-use crate::raft::storage::store::{Line, Repair, Seed, Store};
+use crate::raft::storage::replica_directory::ReplicaDirectory;
+use crate::raft::storage::store::{Line, NewHistory, Repair, Store};
 use crate::raft::transport::network::Network;
 use crate::raft::transport::watchers::Watchers;
 
@@ -59,18 +59,19 @@ impl Group {
     /// Opens the files, and applies `repair` to them. Resets `repair`, unless it must be tried again.
     async fn open_files(&mut self, repair: &mut Repair) -> io::Result<Store> {
         let requested = *repair;
-        let open = move |site: &Site| {
+        let open = move |replica_directory: &ReplicaDirectory| {
             let mut lines = Vec::new();
-            (site.open(requested, &mut |line| lines.push(line)), lines)
+            (replica_directory.open(requested, &mut |line| lines.push(line)), lines)
         };
-        let (opened, lines) = self.site.unblock(open).await;
+        let (opened, lines) = self.replica_directory.unblock(open).await;
         lines.into_iter().for_each(|line| self.queue_log_line(line));
         if let damage @ Some(_) = opened.as_ref().err().and_then(damage_behind) {
             // This helps only the next opening.
             self.record_damage(damage, false);
             self.heal().await;
         }
-        // A stream must not be replaced twice. The next run learns from the leader whether that is still needed.
+        // A stream must not be replaced twice. The next run learns from the leader whether that is still
+        // needed.
         if opened.is_ok() || matches!(repair, Repair::ReplaceStream(_)) {
             *repair = Repair::Nothing;
         }
@@ -84,24 +85,28 @@ impl Group {
         repair: Repair,
         disk_id: watch::Receiver<DiskId>,
     ) -> io::Result<Next> {
-        let has_new_history = matches!(repair, Repair::Seed(seed) if self.begin_history(store, seed).await?);
+        let has_new_history =
+            matches!(repair, Repair::Seed(new_history) if self.begin_history(store, new_history).await?);
         let (order_sender, orders) = mpsc::unbounded_channel();
         let replica = Arc::new(self.start_raft(store, order_sender).await?);
-        let mut run = Run::new(node, store, Arc::clone(&replica), orders, disk_id);
-        run.has_new_history = has_new_history;
-        run.spawn(
-            replica.clone().keep_log_short(self.site.clone(), store.stream.memory().empty(Use::Replication)),
+        let mut open = OpenReplica::new(node, store, Arc::clone(&replica), orders, disk_id);
+        open.has_new_history = has_new_history;
+        open.spawn(
+            replica.clone().keep_log_short(
+                self.replica_directory.clone(),
+                store.stream.memory().empty(Use::Replication),
+            ),
         );
-        run.spawn(replica.clone().keep_following(self.node.clone()));
-        run.spawn(replica.clone().keep_surveying_while_behind());
-        run.spawn(replica.clone().finish_catch_up());
+        open.spawn(replica.clone().keep_following(self.node.clone()));
+        open.spawn(replica.clone().keep_surveying_while_behind());
+        open.spawn(replica.clone().finish_catch_up());
         if self.key == Key::LIST {
-            run.spawn(replica.clone().keep_looking_for_rivals());
+            open.spawn(replica.clone().keep_looking_for_rivals());
         }
-        let result = self.follow_or_lead(&mut run).await;
+        let result = self.follow_or_lead(&mut open).await;
         let stall = replica.is_disk_stalled().then(|| STALLED.to_owned());
         // This takes the replica out of service, and ends its tasks.
-        drop(run);
+        drop(open);
         let raft = replica.raft.clone();
         drop(replica);
         self.publish_status(false, |status| {
@@ -116,30 +121,37 @@ impl Group {
     /// Gives the stream to the application (`host`), unless the host has it already, or the stream may end
     /// with uncommitted events. Such events are possible in a stream from NATS, until the replica has
     /// founded or joined a Raft group.
-    pub(super) async fn offer_stream_to_host(&mut self, run: &Run<'_>) {
-        if self.host_has_stream || run.replica.may_have_uncommitted_events() {
+    pub(super) async fn offer_stream_to_host(&mut self, open: &OpenReplica<'_>) {
+        if self.host_has_stream || open.replica.may_have_uncommitted_events() {
             return;
         }
-        let stream = run.store.stream.clone();
+        let stream = open.store.stream.clone();
         self.with_host(|host| host.follow(stream)).await;
         self.host_has_stream = true;
     }
 
     /// Begins a history with this replica as its only voter. Returns false, and changes nothing, if the
-    /// deadline in `seed` has passed.
-    async fn begin_history(&mut self, store: &Store, seed: Seed) -> io::Result<bool> {
+    /// deadline in `new_history` has passed.
+    async fn begin_history(&mut self, store: &Store, new_history: NewHistory) -> io::Result<bool> {
         // Once the deadline has passed, the other replicas may be back, and may have acknowledged events. A
         // new history would drop those events.
-        if seed.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+        if new_history.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             let line = "this server doesn't continue alone, because its replica has opened too late";
             self.log_queue.push(line.to_owned());
             return Ok(false);
         }
-        let seeded = store.seed(&self.site, seed.history, seed.term, &self.node.endpoint.settings.node).await;
+        let seeded = store
+            .seed(
+                &self.replica_directory,
+                new_history.history,
+                new_history.term,
+                &self.node.endpoint.settings.node,
+            )
+            .await;
         if let Err(error) = seeded {
             // The replica will reopen with its former history, and the status then stops showing this error.
             // So log the error too.
-            let directory = self.site.raft_directory();
+            let directory = self.replica_directory.raft_directory();
             let line = format!("this server cannot begin a new history in {}: {error}", directory.display());
             self.log_queue.push(line);
             return Err(error);

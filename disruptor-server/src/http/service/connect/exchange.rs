@@ -18,7 +18,7 @@ use super::patience::{Stall, Ticks};
 use super::queries::Queries;
 use super::silence::Silence;
 use super::socket::{End, Socket};
-use super::{Peer, SERVICE_TIMEOUT, leadership};
+use super::{ClientContext, SERVICE_TIMEOUT, leadership};
 use crate::http::body::{FREE_BYTES, refuse_for_memory};
 use crate::http::problem::{ApiError, Result};
 use crate::http::service::input::{no_input, too_large};
@@ -44,7 +44,7 @@ struct DeferredBatch {
 }
 
 pub(super) struct Exchange {
-    peer: Arc<Peer>,
+    client_context: Arc<ClientContext>,
     socket: Socket,
     inbox: Inbox,
     /// The calls in flight. If the token may only query, this is the error with which each call is refused.
@@ -83,17 +83,17 @@ pub(super) struct Exchange {
 
 impl Exchange {
     pub(super) fn new(
-        peer: &Arc<Peer>,
+        client_context: &Arc<ClientContext>,
         socket: Socket,
         inbox: Inbox,
         calls: Result<Box<dyn Calls>>,
         credit: usize,
         silence: Silence,
     ) -> Self {
-        let read_timeout = peer.app.settings().limits.read_timeout.0;
+        let read_timeout = client_context.app.settings().limits.read_timeout.0;
         let shortest_timeout = silence.for_heartbeats().min(read_timeout);
         Self {
-            peer: Arc::clone(peer),
+            client_context: Arc::clone(client_context),
             socket,
             inbox,
             calls,
@@ -101,7 +101,7 @@ impl Exchange {
             unanswered_calls: 0,
             deferred_batch: None,
             is_ended_by_service: false,
-            queries: Queries::new(peer),
+            queries: Queries::new(client_context),
             refused_call: None,
             pending_end: None,
             requests_read: 0,
@@ -164,7 +164,7 @@ impl Exchange {
         let deadline = Instant::now() + CLOSING_TIMEOUT;
         loop {
             // Listen before the check, so that a change right after it isn't missed.
-            let changed = self.peer.service.backend.changed();
+            let changed = self.client_context.service.backend.changed();
             match calls.fate() {
                 Some(Fate::Closed(ending)) => {
                     return session_closed_frame(ending).encode(self.socket.outgoing());
@@ -172,7 +172,7 @@ impl Exchange {
                 Some(Fate::Closing) => {}
                 _ => return,
             }
-            if !wait_for_change(&self.peer.app, changed, deadline).await {
+            if !wait_for_change(&self.client_context.app, changed, deadline).await {
                 return;
             }
         }
@@ -191,7 +191,7 @@ impl Exchange {
     /// Receives and sends until neither can continue, and then runs the checks that are due. An error ends
     /// the connection at once, without waiting for outcomes.
     fn advance(&mut self, context: &mut Context<'_>) -> Result<(), End> {
-        if self.peer.app.is_stopping() {
+        if self.client_context.app.is_stopping() {
             self.begin_to_end(End::stopping());
         }
         // Send first, because clients are waiting for the replies. Then alternate: sending makes room for
@@ -225,9 +225,10 @@ impl Exchange {
         let reply_bytes = calls.reply_bytes();
         self.socket.charge_buffers(calls.held_bytes() + self.unanswered_calls * reply_bytes);
         let beyond_first = calls.waiting_outcomes().saturating_sub(1) * reply_bytes;
-        if beyond_first > MAX_REPLIES_BYTES && beyond_first > self.peer.account.share(Use::Requests) {
+        if beyond_first > MAX_REPLIES_BYTES && beyond_first > self.client_context.account.share(Use::Requests)
+        {
             return Err(refuse_for_memory(
-                &self.peer.app,
+                &self.client_context.app,
                 "the client's unread replies take too much memory",
             )
             .into());
@@ -244,7 +245,10 @@ impl Exchange {
             Some(spare_bytes) => Ok(count + spare_bytes / reply_bytes),
             None if self.unanswered_calls > 0 => Ok(self.unanswered_calls),
             None if reply_bytes <= FREE_BYTES => Ok(count),
-            None => Err(refuse_for_memory(&self.peer.app, "the server has no memory for a reply now").into()),
+            None => {
+                Err(refuse_for_memory(&self.client_context.app, "the server has no memory for a reply now")
+                    .into())
+            }
         }
     }
 
@@ -304,7 +308,7 @@ impl Exchange {
         let max_unanswered = self.calls.as_ref().map_or(self.credit, |calls| calls.window());
         let mut reserved_replies = 0;
         while self.may_read(max_unanswered) {
-            if self.inbox.poll_frame(&self.peer, &mut self.socket, context)?.is_pending() {
+            if self.inbox.poll_frame(&self.client_context, &mut self.socket, context)?.is_pending() {
                 // No frame is ready. The server has read everything, unless the rate limit holds back frames.
                 self.has_read_all = !self.inbox.is_throttled();
                 break;
@@ -334,7 +338,7 @@ impl Exchange {
             frame @ (Frame::Call { number, input } | Frame::BinaryCall { number, input }) => {
                 let is_binary = matches!(frame, Frame::BinaryCall { .. });
                 let encoding = if is_binary { Encoding::Binary } else { Encoding::Json };
-                match check_and_stage(&self.peer, &mut self.calls, number, encoding, input) {
+                match check_and_stage(&self.client_context, &mut self.calls, number, encoding, input) {
                     Ok(()) => self.unanswered_calls += 1,
                     Err(failure) => self.refused_call = Some((number, failure)),
                 }
@@ -398,7 +402,7 @@ impl Exchange {
         match self.poll_admit_to_log(context) {
             Poll::Ready(Ok(())) => true,
             Poll::Ready(Err(error)) => {
-                self.begin_to_end(self.peer.end_for_service_error(error));
+                self.begin_to_end(self.client_context.end_for_service_error(error));
                 false
             }
             Poll::Pending => false,
@@ -430,7 +434,7 @@ impl Exchange {
                 ready!(batch.changed.poll_unpin(context));
             }
             // Create `changed` before the attempt, so that a change right after a `Busy` isn't missed.
-            let changed = self.peer.service.backend.changed();
+            let changed = self.client_context.service.backend.changed();
             self.deferred_batch = None;
             match calls.admit(self.inbox.acknowledged, arrived) {
                 Err(CallError::Busy) => self.deferred_batch = Some(DeferredBatch { arrived, changed }),
@@ -467,7 +471,7 @@ impl Exchange {
         let Ok(calls) = &mut self.calls else { return };
         if let Err(error) = calls.poll_outcomes(self.inbox.acknowledged, context) {
             self.is_ended_by_service = true;
-            self.begin_to_end(self.peer.end_for_service_error(error));
+            self.begin_to_end(self.client_context.end_for_service_error(error));
         }
     }
 
@@ -502,12 +506,12 @@ impl Exchange {
         }
         let max_bytes = self.socket.max_outgoing_bytes();
         let (reply_count, failed_call) = calls.write_replies(self.socket.outgoing(), max_bytes);
-        self.peer.app.counters.count_answers(OK, reply_count as u64);
+        self.client_context.app.counters.count_answers(OK, reply_count as u64);
         let outcomes = reply_count + usize::from(failed_call.is_some());
         self.unanswered_calls -= outcomes;
         self.outcomes_written += outcomes as u64;
         if let Some((number, error)) = failed_call {
-            let failure = self.peer.failure(error);
+            let failure = self.client_context.failure(error);
             self.write_failure(RequestKind::Call, number, &failure);
         }
         true
@@ -521,7 +525,7 @@ impl Exchange {
             Ok(replied) => {
                 let outcome = Outcome::reply(number, replied.sequence, replied.value());
                 Frame::Answer(outcome).encode(self.socket.outgoing());
-                self.peer.app.counters.count_answers(OK, 1);
+                self.client_context.app.counters.count_answers(OK, 1);
             }
             Err(failure) => self.write_failure(RequestKind::Query, number, &failure),
         }
@@ -537,7 +541,7 @@ impl Exchange {
             RequestKind::Query => Frame::Answer(outcome),
         };
         frame.encode(self.socket.outgoing());
-        self.peer.app.counters.count_answers(failure.status(), 1);
+        self.client_context.app.counters.count_answers(failure.status(), 1);
     }
 
     /// Sends a heartbeat if one is due. `tick` is the timer's period.
@@ -570,10 +574,10 @@ impl Exchange {
         let client_timeout = self.client_timeout();
         if self.pending_end.is_none() && self.socket.should_close_to_free_memory() {
             let detail = "other requests need the memory of this connection";
-            self.begin_to_end(refuse_for_memory(&self.peer.app, detail).into());
+            self.begin_to_end(refuse_for_memory(&self.client_context.app, detail).into());
         }
         // A leader that is cut off may be replaced without noticing.
-        leadership::confirm(&self.peer, self.silence.for_leadership())?;
+        leadership::confirm(&self.client_context, self.silence.for_leadership())?;
         self.check_client_reads(tick, client_timeout)?;
         self.check_service_replies(tick)?;
         self.check_client_sends(tick, client_timeout)
@@ -581,13 +585,13 @@ impl Exchange {
 
     /// Returns for how long the client may fail to read, or to send.
     fn client_timeout(&self) -> Duration {
-        let read_timeout = self.peer.app.settings().limits.read_timeout.0;
+        let read_timeout = self.client_context.app.settings().limits.read_timeout.0;
         // Only a client with a session has an allowed silence.
         let usual = self.silence.of_client.unwrap_or(read_timeout);
         let holds_answers = self.queries.unanswered() > 0 && self.socket.has_unsent_bytes();
-        let is_urgent = self.peer.app.is_stopping()
+        let is_urgent = self.client_context.app.is_stopping()
             || self.socket.holds_contended_memory()
-            || (holds_answers && self.peer.account.is_contended(Use::Requests));
+            || (holds_answers && self.client_context.account.is_contended(Use::Requests));
         if is_urgent { usual.min(SHORT_TIMEOUT) } else { usual }
     }
 
@@ -607,7 +611,7 @@ impl Exchange {
         }
         let is_too_busy_to_admit = self.deferred_batch.is_some();
         let error = if is_too_busy_to_admit { CallError::Busy } else { CallError::Timeout };
-        Err(self.peer.failure(error).into())
+        Err(self.client_context.failure(error).into())
     }
 
     /// Fails if the client has been idle for as long as `limit`.
@@ -647,7 +651,7 @@ pub(super) fn session_closed_frame(ending: Ending) -> Frame<'static> {
 /// query, and the call then fails with that error.
 #[inline]
 fn check_and_stage(
-    peer: &Peer,
+    client_context: &ClientContext,
     calls: &mut Result<Box<dyn Calls>>,
     number: u64,
     encoding: Encoding,
@@ -656,10 +660,14 @@ fn check_and_stage(
     let calls = calls.as_mut().map_err(|forbidden| forbidden.clone())?;
     // An empty binary input is valid, because postcard writes nothing for a type without fields.
     let lacks_input = input.is_empty() && encoding != Encoding::Binary;
-    let has_wrong_size = lacks_input || input.len() > peer.max_body_bytes;
+    let has_wrong_size = lacks_input || input.len() > client_context.max_body_bytes;
     // A retry isn't refused for its size, because the service may already have applied it.
     if has_wrong_size && !calls.is_retry(number) {
-        return Err(if lacks_input { no_input() } else { too_large(input.len(), peer.max_body_bytes) });
+        return Err(if lacks_input {
+            no_input()
+        } else {
+            too_large(input.len(), client_context.max_body_bytes)
+        });
     }
-    calls.stage(number, encoding, input).map_err(|error| peer.failure(error))
+    calls.stage(number, encoding, input).map_err(|error| client_context.failure(error))
 }

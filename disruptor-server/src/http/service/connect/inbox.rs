@@ -13,7 +13,7 @@ use disruptor_api::wire::{Frame, Frames, VERSION};
 use disruptor_service::__private::{Hello, LastReply, Resume};
 use tokio::time::{Sleep, sleep_until};
 
-use super::Peer;
+use super::ClientContext;
 use super::socket::{End, Socket};
 use crate::clients::Client;
 use crate::http::guard;
@@ -45,9 +45,9 @@ pub(super) struct Inbox {
 }
 
 impl Inbox {
-    pub(super) fn new(peer: &Peer) -> Self {
+    pub(super) fn new(client_context: &ClientContext) -> Self {
         Self {
-            client: peer.app.clients.get(peer.caller.address),
+            client: client_context.app.clients.get(client_context.client_address.ip),
             message: Bytes::new(),
             offset: 0,
             messages: 0,
@@ -113,12 +113,12 @@ impl Inbox {
     /// Waits until the rate limit allows at least one of the message's remaining requests, if there are any.
     /// Requests over the limit are delayed instead of refused, because a refusal would break the order of the
     /// calls.
-    fn poll_allowance(&mut self, peer: &Peer, context: &mut Context<'_>) -> Poll<()> {
+    fn poll_allowance(&mut self, client_context: &ClientContext, context: &mut Context<'_>) -> Poll<()> {
         while self.allowed_requests == 0 && self.waiting_requests > 0 {
             if let Some(next_second) = &mut self.next_second {
                 ready!(next_second.as_mut().poll(context));
             }
-            self.allow_waiting_requests(peer);
+            self.allow_waiting_requests(client_context);
         }
         Poll::Ready(())
     }
@@ -126,11 +126,11 @@ impl Inbox {
     /// Allows as many of the waiting requests as the rate limit permits now. If some still wait, this sets a
     /// timer for the next second.
     #[inline]
-    fn allow_waiting_requests(&mut self, peer: &Peer) {
+    fn allow_waiting_requests(&mut self, client_context: &ClientContext) {
         // A request counts as arrived only when the rate limit allows it.
         self.arrived = Instant::now();
         self.allowed_requests =
-            guard::admit(&peer.app.settings(), &self.client, self.arrived, self.waiting_requests);
+            guard::admit(&client_context.app.settings(), &self.client, self.arrived, self.waiting_requests);
         self.waiting_requests -= self.allowed_requests;
         self.next_second = if self.waiting_requests > 0 {
             Some(Box::pin(sleep_until(self.client.next_second(self.arrived).into())))
@@ -159,7 +159,7 @@ impl Inbox {
     #[inline]
     pub(super) fn poll_frame(
         &mut self,
-        peer: &Peer,
+        client_context: &ClientContext,
         socket: &mut Socket,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), End>> {
@@ -168,10 +168,10 @@ impl Inbox {
             // reuse its buffer.
             self.message = Bytes::new();
             self.offset = 0;
-            let message = ready!(socket.poll_message(peer, context))?;
+            let message = ready!(socket.poll_message(client_context, context))?;
             self.accept(message)?;
         }
-        self.poll_allowance(peer, context).map(Ok)
+        self.poll_allowance(client_context, context).map(Ok)
     }
 
     /// Takes the next frame. Call this only after `poll_frame` is ready. Fails if the frame violates the

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_cluster::replication::Role;
 
-use super::Peer;
+use super::ClientContext;
 use crate::cluster::Cluster;
 use crate::http::problem::{ApiError, Result};
 use crate::services::ServiceHost;
@@ -20,10 +20,10 @@ use crate::util::lock;
 ///
 /// `silence` is a time limit that the calling connection derives from its heartbeat timeouts. Call this
 /// regularly, because it also starts the background checks that ask the majority.
-pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result {
-    let Some(cluster) = &peer.app.cluster else { return Ok(()) };
+pub(super) fn confirm(client_context: &ClientContext, silence: Duration) -> Result {
+    let Some(cluster) = &client_context.app.cluster else { return Ok(()) };
     // All connections to the service share the checks.
-    let mut check = lock(&peer.service.leader_check);
+    let mut check = lock(&client_context.service.leader_check);
     let now = Instant::now();
     // `wait_until_unconfirmed` uses this for new connections, which have no `silence` of their own yet.
     check.silence = Some(silence);
@@ -42,7 +42,7 @@ pub(super) fn confirm(peer: &Peer, silence: Duration) -> Result {
         check.unconfirmed_since.get_or_insert(now);
         check.is_running = true;
         check.began = Some(now);
-        tokio::spawn(ask_majority(Arc::clone(cluster), Arc::clone(&peer.service), silence));
+        tokio::spawn(ask_majority(Arc::clone(cluster), Arc::clone(&client_context.service), silence));
     }
 
     let is_overdue = check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4);
@@ -71,13 +71,15 @@ async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout:
 ///
 /// The caller runs this while it opens a connection for a session. The client has only a grace period in
 /// which to reconnect, and must not spend that time waiting for a server that may no longer lead.
-pub(super) async fn wait_until_unconfirmed(peer: &Peer) -> ApiError {
+pub(super) async fn wait_until_unconfirmed(client_context: &ClientContext) -> ApiError {
     // This connection has no time limit yet, so it borrows that of another connection to the service, if
     // there is one.
-    let Some(silence) = lock(&peer.service.leader_check).silence else { return std::future::pending().await };
+    let Some(silence) = lock(&client_context.service.leader_check).silence else {
+        return std::future::pending().await;
+    };
     loop {
         tokio::time::sleep(silence / 10).await;
-        if let Err(failure) = confirm(peer, silence) {
+        if let Err(failure) = confirm(client_context, silence) {
             return failure;
         }
     }

@@ -39,7 +39,7 @@ use super::failure::to_http_error;
 use super::input::DEFAULT_TIMEOUT_SECONDS;
 use super::wait::{RECOVERY_TIMEOUT, wait_for_change};
 use crate::auth::Role;
-use crate::http::access::{Access, Caller};
+use crate::http::access::{Access, ClientAddress};
 use crate::http::body::{BodyMemory, COPIES, refuse_for_memory};
 use crate::http::connection::Connection;
 use crate::http::extract::Path;
@@ -64,18 +64,18 @@ const READER_CREDIT: usize = 64;
 /// of its calls gets this error.
 type CallsOrForbidden = Result<Box<dyn Calls>>;
 
-/// What stays the same while a client is connected. This peer is the client, and not a server of the cluster.
-struct Peer {
+/// What stays the same while a client is connected.
+struct ClientContext {
     app: Shared,
     service: Arc<ServiceHost>,
-    caller: Caller,
+    client_address: ClientAddress,
     identity: Option<disruptor_service::Caller>,
     account: Account,
     /// The size of the largest input or query.
     max_body_bytes: usize,
 }
 
-impl Peer {
+impl ClientContext {
     /// Converts the error of a call, or of the whole connection, into the error that the client gets.
     fn failure(&self, error: impl Into<RequestError>) -> ApiError {
         // Some errors for calls over HTTP mention the Idempotency-Key. Calls on a WebSocket have no such key,
@@ -134,8 +134,8 @@ fn reused_number(sequence: i64) -> ApiError {
 /// Connect to a service
 ///
 /// Opens a WebSocket that carries many calls and queries at the same time, and on which calls can be sent
-/// again without being applied twice. It can also carry a session's messages. `docs/reference/protocol.md` describes its frames. Calls need the role
-/// `write`.
+/// again without being applied twice. It can also carry a session's messages. `docs/reference/protocol.md`
+/// describes its frames. Calls need the role `write`.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/connect",
@@ -146,7 +146,7 @@ fn reused_number(sequence: i64) -> ApiError {
 pub(in crate::http) async fn connect(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
-    Extension(caller): Extension<Caller>,
+    Extension(client_address): Extension<ClientAddress>,
     Extension(connection): Extension<Connection>,
     access: Access,
     headers: HeaderMap,
@@ -155,26 +155,26 @@ pub(in crate::http) async fn connect(
     let hosted = find(&app, &pipeline)?;
     let service = service_of(&hosted)?;
     let (response, on_upgrade) = handshake.accept(&headers)?;
-    let account = app.memory.account(&pipeline).with_client(caller.address);
+    let account = app.memory.account(&pipeline).with_client(client_address.ip);
     // A socket's fixed memory counts against the client, but not against the pipeline.
-    let memory = app.memory.client(caller.address).try_reserve(Use::Connections, socket::BASE_BYTES);
+    let memory = app.memory.client(client_address.ip).try_reserve(Use::Connections, socket::BASE_BYTES);
     let memory = memory
         .ok_or_else(|| refuse_for_memory(&app, "the server has no memory for another connection now"))?;
     let may_call = access.require(Role::Write);
-    // The variable `caller` is only an IP address, and not this verified identity.
     let identity = access.caller();
-    let max_request_bytes = max_request_bytes(&app, &pipeline, caller);
+    let max_request_bytes = max_request_bytes(&app, &pipeline, client_address);
     let max_body_bytes = hosted.pipeline.stream().max_event_bytes().min(max_request_bytes);
-    let peer = Arc::new(Peer { app, service, caller, identity, account, max_body_bytes });
+    let client_context =
+        Arc::new(ClientContext { app, service, client_address, identity, account, max_body_bytes });
     tokio::spawn(async move {
         // Keep the connection counted, and its memory reserved, until this task ends.
         let _held = (connection, memory);
         // The upgrade fails if the client has disconnected.
         let Ok(stream) = on_upgrade.await else { return };
-        let socket = Socket::new(stream, &peer).await;
-        let (socket, end) = serve(&peer, socket, may_call).await;
+        let socket = Socket::new(stream, &client_context).await;
+        let (socket, end) = serve(&client_context, socket, may_call).await;
         if let End::Failed(failure) = &end {
-            peer.app.counters.count_answers(failure.status(), 1);
+            client_context.app.counters.count_answers(failure.status(), 1);
         }
         socket.close(end).await;
     });
@@ -182,32 +182,32 @@ pub(in crate::http) async fn connect(
 }
 
 /// Returns the size of the largest request that both the settings and the memory budget allow.
-fn max_request_bytes(app: &Shared, pipeline: &str, caller: Caller) -> usize {
+fn max_request_bytes(app: &Shared, pipeline: &str, client_address: ClientAddress) -> usize {
     let configured_bytes = usize::try_from(app.settings().limits.max_request.0).unwrap_or(usize::MAX);
     // A body is in memory `COPIES` times, and all the copies must fit into the budget.
-    let affordable_bytes = BodyMemory::new(app, pipeline, caller).max_bytes() / COPIES;
+    let affordable_bytes = BodyMemory::new(app, pipeline, client_address).max_bytes() / COPIES;
     configured_bytes.min(affordable_bytes)
 }
 
 /// Waits for the client's hello, sends the welcome, and exchanges frames until the connection ends. Returns
 /// the socket, and why the connection has ended. `may_call` is an error if the client may only query.
-async fn serve(peer: &Arc<Peer>, mut socket: Socket, may_call: Result) -> (Socket, End) {
-    let mut inbox = Inbox::new(peer);
-    let mut stops = peer.app.stops();
+async fn serve(client_context: &Arc<ClientContext>, mut socket: Socket, may_call: Result) -> (Socket, End) {
+    let mut inbox = Inbox::new(client_context);
+    let mut stops = client_context.app.stops();
     let mut stopped = std::pin::pin!(async move { drop(stops.wait_for(|is_stopping| *is_stopping).await) });
     let accepted = tokio::select! {
         biased;
         () = &mut stopped => Err(End::stopping()),
-        accepted = accept_hello(peer, &mut socket, &mut inbox, may_call) => accepted,
+        accepted = accept_hello(client_context, &mut socket, &mut inbox, may_call) => accepted,
     };
     let calls = match accepted {
         Ok(calls) => calls,
         Err(end) => return (socket, end),
     };
-    let credit = write_welcome(peer, &mut socket, &calls);
-    let silence = write_session_state(peer, &mut socket, &inbox, &calls);
-    let _counted = peer.service.count_connection();
-    let exchange = SharedExchange::new(Exchange::new(peer, socket, inbox, calls, credit, silence));
+    let credit = write_welcome(client_context, &mut socket, &calls);
+    let silence = write_session_state(client_context, &mut socket, &inbox, &calls);
+    let _counted = client_context.service.count_connection();
+    let exchange = SharedExchange::new(Exchange::new(client_context, socket, inbox, calls, credit, silence));
     // `exchange.poll` notices that the server stops only if something wakes this task. `stopped` does that,
     // although it isn't polled again: it is still alive, and has this task's waker from the `select!` above.
     let end = poll_fn(|context| exchange.poll(context)).await;
@@ -222,25 +222,26 @@ async fn serve(peer: &Arc<Peer>, mut socket: Socket, may_call: Result) -> (Socke
 ///
 /// `may_call` is an error if the client may only query. This then returns that error as `Ok(Err(..))`.
 async fn accept_hello(
-    peer: &Peer,
+    client_context: &ClientContext,
     socket: &mut Socket,
     inbox: &mut Inbox,
     may_call: Result,
 ) -> Result<CallsOrForbidden, End> {
-    let first_message = poll_fn(|context| socket.poll_message(peer, context));
-    let waited = tokio::time::timeout(peer.app.settings().limits.read_timeout.0, first_message).await;
+    let first_message = poll_fn(|context| socket.poll_message(client_context, context));
+    let waited =
+        tokio::time::timeout(client_context.app.settings().limits.read_timeout.0, first_message).await;
     let Ok(received) = waited else { return Err(End::Idle) };
-    let hello = peer.bind_to_identity(inbox.take_hello(received?)?);
+    let hello = client_context.bind_to_identity(inbox.take_hello(received?)?);
     if let Err(forbidden) = may_call {
         return Ok(Err(forbidden));
     }
-    let calls = Box::pin(open(peer, hello)).await?;
+    let calls = Box::pin(open(client_context, hello)).await?;
     Ok(Ok(calls))
 }
 
 /// Appends the welcome frame to the outgoing message. Returns the `credit` that the frame grants: how many
 /// unacknowledged calls the client may have.
-fn write_welcome(peer: &Peer, socket: &mut Socket, calls: &CallsOrForbidden) -> usize {
+fn write_welcome(client_context: &ClientContext, socket: &mut Socket, calls: &CallsOrForbidden) -> usize {
     // All new calls of this connection will be logged after `sequence`. If the client reconnects with
     // unanswered calls, it sends `sequence` back. The service then knows that those calls can't be earlier.
     let (credit, sequence) = match calls {
@@ -251,9 +252,9 @@ fn write_welcome(peer: &Peer, socket: &mut Socket, calls: &CallsOrForbidden) -> 
     let welcome = Frame::Welcome {
         version: wire::VERSION,
         credit: credit as u32,
-        max_message_bytes: u32::try_from(peer.max_message_bytes()).unwrap_or(u32::MAX),
+        max_message_bytes: u32::try_from(client_context.max_message_bytes()).unwrap_or(u32::MAX),
         sequence,
-        types: peer.service.backend.call_types(),
+        types: client_context.service.backend.call_types(),
     };
     welcome.encode(socket.outgoing());
     credit
@@ -261,14 +262,19 @@ fn write_welcome(peer: &Peer, socket: &mut Socket, calls: &CallsOrForbidden) -> 
 
 /// Appends the state of the client's session, if it has one, to the outgoing message. Returns the limits on
 /// how long the server and the client may each go without sending anything.
-fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &CallsOrForbidden) -> Silence {
+fn write_session_state(
+    client_context: &ClientContext,
+    socket: &mut Socket,
+    inbox: &Inbox,
+    calls: &CallsOrForbidden,
+) -> Silence {
     // The server's limit comes from the client's hello. The client gets a limit only with an open session.
     let mut silence = Silence::asked_by(inbox.silence_millis);
     let Ok(calls) = calls else { return silence };
     match calls.session() {
         SessionState::None => {}
         SessionState::Open(session, grace_period) => {
-            let read_timeout = peer.app.settings().limits.read_timeout.0;
+            let read_timeout = client_context.app.settings().limits.read_timeout.0;
             let client_limit = silence.set_client_limit(grace_period, read_timeout);
             let silence_millis = u32::try_from(client_limit.as_millis()).unwrap_or(u32::MAX);
             Frame::Session { session: session.into(), silence_millis }.encode(socket.outgoing());
@@ -282,18 +288,18 @@ fn write_session_state(peer: &Peer, socket: &mut Socket, inbox: &Inbox, calls: &
 }
 
 /// Opens the client's connection to the service, and waits briefly if the service is recovering.
-async fn open(peer: &Peer, hello: Hello) -> Result<Box<dyn Calls>> {
+async fn open(client_context: &ClientContext, hello: Hello) -> Result<Box<dyn Calls>> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         // Listen before the attempt, so that no change is missed.
-        let changed = peer.service.backend.changed();
-        match try_open(peer, &hello).await {
+        let changed = client_context.service.backend.changed();
+        match try_open(client_context, &hello).await {
             Attempt::Opened(calls) => return Ok(calls),
             Attempt::Failed(failure) => return Err(failure),
             Attempt::Recovering => {}
         }
-        if !wait_for_change(&peer.app, changed, deadline).await {
-            return Err(peer.failure(CallError::Recovering));
+        if !wait_for_change(&client_context.app, changed, deadline).await {
+            return Err(client_context.failure(CallError::Recovering));
         }
     }
 }
@@ -307,14 +313,14 @@ enum Attempt {
 }
 
 /// Tries once to open the client's connection to the service.
-async fn try_open(peer: &Peer, hello: &Hello) -> Attempt {
-    let backend = &peer.service.backend;
+async fn try_open(client_context: &ClientContext, hello: &Hello) -> Attempt {
+    let backend = &client_context.service.backend;
     // `connect` waits until the calls of this client's earlier connection are processed or lost.
     let waited = tokio::select! {
         waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
         // A client with a session has only a limited time to reconnect. It must not spend that time waiting
         // for a server that may no longer lead.
-        failure = leadership::wait_until_unconfirmed(peer), if hello.session.is_some() => {
+        failure = leadership::wait_until_unconfirmed(client_context), if hello.session.is_some() => {
             return Attempt::Failed(failure);
         }
     };
@@ -327,6 +333,6 @@ async fn try_open(peer: &Peer, hello: &Hello) -> Attempt {
     match opened {
         Ok(calls) => Attempt::Opened(calls),
         Err(CallError::Recovering) => Attempt::Recovering,
-        Err(error) => Attempt::Failed(peer.failure(error)),
+        Err(error) => Attempt::Failed(client_context.failure(error)),
     }
 }

@@ -18,7 +18,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use super::Peer;
+use super::ClientContext;
 use crate::http::body::{COPIES, refuse_for_memory};
 use crate::http::problem::{ApiError, Result};
 use crate::http::service::failure::to_http_error;
@@ -39,7 +39,7 @@ type Outcomes = Box<dyn Iterator<Item = Outcome> + Send>;
 type Numbers = Vec<Option<u64>>;
 
 pub(super) struct Queries {
-    peer: Arc<Peer>,
+    client_context: Arc<ClientContext>,
     /// The batch that further queries may join.
     open: Option<(Numbers, Batch)>,
     running: FuturesUnordered<Running>,
@@ -85,9 +85,9 @@ impl Future for Running {
 }
 
 impl Queries {
-    pub(super) fn new(peer: &Arc<Peer>) -> Self {
-        let peer = Arc::clone(peer);
-        Self { peer, open: None, running: FuturesUnordered::new(), finished: None, unanswered: 0 }
+    pub(super) fn new(client_context: &Arc<ClientContext>) -> Self {
+        let client_context = Arc::clone(client_context);
+        Self { client_context, open: None, running: FuturesUnordered::new(), finished: None, unanswered: 0 }
     }
 
     pub(super) fn unanswered(&self) -> usize {
@@ -105,7 +105,7 @@ impl Queries {
 
     fn try_add(&mut self, number: u64, name: &str, body: &[u8], after: i64, timeout_millis: u32) -> Result {
         let timeout = check_timeout(f64::from(timeout_millis) / 1e3)?;
-        check_size(body, self.peer.max_body_bytes)?;
+        check_size(body, self.client_context.max_body_bytes)?;
         if self
             .open
             .as_ref()
@@ -113,7 +113,7 @@ impl Queries {
         {
             self.start_open_batch();
         }
-        let peer = &self.peer;
+        let client_context = &self.client_context;
         let (numbers, batch) = self.open.get_or_insert_with(|| {
             let batch = Batch {
                 name: name.to_owned(),
@@ -125,12 +125,15 @@ impl Queries {
                 answered: 0,
                 max_round_queries: usize::MAX,
                 runs_singly: false,
-                memory: peer.account.empty(Use::Requests),
+                memory: client_context.account.empty(Use::Requests),
             };
             (Vec::new(), batch)
         });
         if !batch.memory.try_resize(batch.memory.bytes() + QUERY_BYTES + name.len() + COPIES * body.len()) {
-            return Err(refuse_for_memory(&peer.app, "the server has no memory for this query now"));
+            return Err(refuse_for_memory(
+                &client_context.app,
+                "the server has no memory for this query now",
+            ));
         }
         numbers.push(Some(number));
         batch.bodies.extend_from_slice(body);
@@ -147,7 +150,8 @@ impl Queries {
     /// The round begins when `running` is next polled, which is after `finished` has been written.
     fn start_round(&mut self, numbers: Numbers, batch: Batch) {
         if numbers.iter().any(Option::is_some) {
-            self.running.push(Running { numbers, round: Box::pin(batch.run(Arc::clone(&self.peer))) });
+            self.running
+                .push(Running { numbers, round: Box::pin(batch.run(Arc::clone(&self.client_context))) });
         }
     }
 
@@ -194,20 +198,20 @@ fn fail_all(error: ApiError) -> Round {
 }
 
 impl Batch {
-    async fn run(mut self, peer: Arc<Peer>) -> Round {
+    async fn run(mut self, client_context: Arc<ClientContext>) -> Round {
         let mut limits = QueryLimits { after: self.after, timeout: self.timeout, arrived: self.arrived };
         if self.after == LINEARIZABLE {
-            match read_index(&peer.app, &peer.service, limits).await {
+            match read_index(&client_context.app, &client_context.service, limits).await {
                 Ok((sequence, _)) => (self.after, limits.after) = (sequence, sequence),
                 Err(error) => return fail_all(error),
             }
         }
         let name = Some(self.name.clone()).filter(|name| !name.is_empty());
         let explain = {
-            let (service, name) = (Arc::clone(&peer.service), name.clone());
+            let (service, name) = (Arc::clone(&client_context.service), name.clone());
             move |error| to_http_error(&service, Route::Query(name.as_deref()), error)
         };
-        let Peer { app, service, account, identity, .. } = &*peer;
+        let ClientContext { app, service, account, identity, .. } = &*client_context;
         loop {
             let bodies = self.next_bodies();
             let ran =

@@ -24,16 +24,16 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, O
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use super::Peer;
+use super::ClientContext;
 use crate::http::body::refuse_for_memory;
 use crate::http::problem::ApiError;
 
-/// The library clears this many bytes before each read, so a larger buffer would slow down single calls. It is
-/// also the largest part of an idle connection's memory.
+/// The library clears this many bytes before each read, so a larger buffer would slow down single calls. It
+/// is also the largest part of an idle connection's memory.
 const READ_BYTES: usize = 8 << 10;
 
-/// A batch of calls or of replies ends at the small size, until the connection has filled such a batch and the
-/// budget has room for the large one.
+/// A batch of calls or of replies ends at the small size, until the connection has filled such a batch and
+/// the budget has room for the large one.
 const SMALL_BATCH_BYTES: usize = 4 << 10;
 const LARGE_BATCH_BYTES: usize = 128 << 10;
 
@@ -89,16 +89,16 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub(super) async fn new(stream: Upgraded, peer: &Peer) -> Self {
+    pub(super) async fn new(stream: Upgraded, client_context: &ClientContext) -> Self {
         // With a `write_buffer_size` of 0, tungstenite tries to write each fragment immediately.
         // `max_write_buffer_size` leaves room for one fragment of the largest size, plus control frames.
         let config = WebSocketConfig::default()
             .read_buffer_size(READ_BYTES)
             .write_buffer_size(0)
             .max_write_buffer_size(LARGE_BATCH_BYTES + SMALL_BATCH_BYTES)
-            .max_frame_size(Some(peer.max_message_bytes()))
-            .max_message_size(Some(peer.max_message_bytes()));
-        let memory = peer.account.empty(Use::Requests);
+            .max_frame_size(Some(client_context.max_message_bytes()))
+            .max_message_size(Some(client_context.max_message_bytes()));
+        let memory = client_context.account.empty(Use::Requests);
         let stream = Metered { stream: TokioIo::new(stream), message_bytes: 0, received_bytes: 0, memory };
         Self {
             stream: WebSocketStream::from_raw_socket(stream, Role::Server, Some(config)).await,
@@ -109,14 +109,14 @@ impl Socket {
             flushes: 0,
             large_batch_memory: None,
             has_small_messages: false,
-            excess_memory: peer.account.empty(Use::Requests),
+            excess_memory: client_context.account.empty(Use::Requests),
         }
     }
 
     /// Returns the next binary message.
     pub(super) fn poll_message(
         &mut self,
-        peer: &Peer,
+        client_context: &ClientContext,
         context: &mut Context<'_>,
     ) -> Poll<Result<Bytes, End>> {
         loop {
@@ -133,7 +133,7 @@ impl Socket {
                 }
                 Some(Ok(Message::Text(_))) => return Poll::Ready(Err(refuse_text().into())),
                 Some(Ok(Message::Close(_))) | None => return Poll::Ready(Err(End::Gone)),
-                Some(Err(error)) => return Poll::Ready(Err(explain_read_error(peer, error))),
+                Some(Err(error)) => return Poll::Ready(Err(explain_read_error(client_context, error))),
             }
         }
     }
@@ -306,18 +306,18 @@ fn refuse_text() -> ApiError {
 }
 
 /// Returns why the connection ends after the WebSocket library has failed to receive a message.
-fn explain_read_error(peer: &Peer, error: Error) -> End {
+fn explain_read_error(client_context: &ClientContext, error: Error) -> End {
     let failure = match error {
         // The client has sent a text message or a close reason that isn't valid UTF-8.
         Error::Utf8(_) => refuse_text(),
         Error::Capacity(_) => {
-            let detail = format!("a message has more than {} bytes", peer.max_message_bytes());
+            let detail = format!("a message has more than {} bytes", client_context.max_message_bytes());
             ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail)
                 .help("keep each message within the size that the welcome names")
         }
         // The underlying stream, `Metered`, returns this error when the memory budget has no room.
         Error::Io(error) if error.kind() == ErrorKind::OutOfMemory => {
-            refuse_for_memory(&peer.app, "the server has no memory for this message now")
+            refuse_for_memory(&client_context.app, "the server has no memory for this message now")
         }
         Error::Protocol(error) if error != ProtocolError::ResetWithoutClosingHandshake => {
             ApiError::bad_request(format!("the WebSocket is invalid: {error}"))

@@ -21,8 +21,8 @@ use crate::replication::Task;
 /// For how long a group counts as active after it has started, or something has happened in it.
 const ACTIVE_TIME: Duration = Duration::from_millis(300);
 
-/// Lasts from the opening of a replica's files to their closing.
-pub(super) struct Run<'a> {
+/// A replica during one run, which lasts from the opening of its files to their closing.
+pub(super) struct OpenReplica<'a> {
     node: &'a Node,
     pub(super) store: &'a Store,
     pub(super) replica: Arc<Replica>,
@@ -48,7 +48,7 @@ pub(super) struct Run<'a> {
 }
 
 /// Takes the replica out of service when the run ends, even if a panic of the host ends it.
-impl Drop for Run<'_> {
+impl Drop for OpenReplica<'_> {
     fn drop(&mut self) {
         self.node.replicas.remove(&self.replica);
         self.replica.phase.send_replace(Phase::Closing);
@@ -59,7 +59,7 @@ impl Drop for Run<'_> {
     }
 }
 
-impl<'a> Run<'a> {
+impl<'a> OpenReplica<'a> {
     /// Makes the replica known to its node, until the run is dropped.
     pub(super) fn new(
         node: &'a Node,
@@ -148,38 +148,38 @@ pub(super) enum Woken {
 
 impl Group {
     /// Calls `Host::restored` as soon as the stream has the consumers' saved states and the notes that belong
-    /// to its events. Does so at most once for each `run`.
+    /// to its events. Does so at most once in each run.
     ///
     /// `has_caught_up` says whether this replica has all of the leader's events.
-    pub(super) async fn tell_host_once_restored(&mut self, run: &mut Run<'_>, has_caught_up: bool) {
-        if run.is_restored || !self.host_has_stream || !run.stream_matches_applied_entries() {
+    pub(super) async fn tell_host_once_restored(&mut self, open: &mut OpenReplica<'_>, has_caught_up: bool) {
+        if open.is_restored || !self.host_has_stream || !open.stream_matches_applied_entries() {
             return;
         }
         // After a crash, a consumer's saved state can be ahead of the stream's committed events. Wait until
         // the missing events are committed again, or until the replica has caught up with the leader.
-        if !has_caught_up && run.store.machine.stream.has_state_ahead() {
+        if !has_caught_up && open.store.machine.stream.has_state_ahead() {
             return;
         }
         self.with_host(|host| host.restored()).await;
-        run.is_restored = true;
-        run.hurry();
+        open.is_restored = true;
+        open.hurry();
     }
 
     /// Acts on what an operator has asked for.
-    fn pursue_wishes(&mut self, run: &mut Run<'_>) {
+    fn pursue_wishes(&mut self, open: &mut OpenReplica<'_>) {
         for wish in [&mut self.wishes.promote, &mut self.wishes.resolve] {
             wish.take_if(|deadline| Instant::now() >= *deadline);
         }
         if self.wishes.resolve.is_none() {
-            run.resolve_task = None;
-        } else if run.resolve_task.is_none() && !run.has_new_history {
-            let replica = Arc::clone(&run.replica);
+            open.resolve_task = None;
+        } else if open.resolve_task.is_none() && !open.has_new_history {
+            let replica = Arc::clone(&open.replica);
             let node = Arc::clone(&self.node);
             // After an error, the status shows that this node doesn't lead.
-            run.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
+            open.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
         }
         if std::mem::take(&mut self.wishes.scrub) {
-            self.begin_scrub(Arc::clone(&run.replica));
+            self.begin_scrub(Arc::clone(&open.replica));
         }
     }
 
@@ -187,7 +187,7 @@ impl Group {
     /// checkpoint.
     fn begin_scrub(&self, replica: Arc<Replica>) {
         let details = self.status_publisher.details.clone();
-        let site = Arc::clone(&self.site);
+        let replica_directory = Arc::clone(&self.replica_directory);
         let host = Arc::clone(&self.host);
         self.node.endpoint.world.run(Box::new(move || {
             let mut report_repair = |repair: String| {
@@ -195,7 +195,7 @@ impl Group {
                 lock(&host).log(&repair);
             };
             let began = std::time::Instant::now();
-            match site.scrub(&replica.machine, &mut report_repair) {
+            match replica_directory.scrub(&replica.machine, &mut report_repair) {
                 // `true` means that Raft's log is damaged. Reopening the replica is enough to repair the log.
                 Ok(true) => replica.order(Order::Reopen(Repair::Nothing)),
                 Ok(false) => details.send_modify(|details| {
@@ -213,14 +213,14 @@ impl Group {
     /// - `Woken::Turn`: run the next pass of the group's loop.
     /// - `Woken::HandOver`: hand over the leadership.
     /// - `Woken::End`: close the replica's files.
-    pub(super) async fn wait(&mut self, run: &mut Run<'_>) -> Woken {
-        self.pursue_wishes(run);
-        let log_end = next_index(run.store.machine.log.state().last());
-        if std::mem::replace(&mut run.last_seen_log_end, log_end) != log_end {
-            run.hurry();
+    pub(super) async fn wait(&mut self, open: &mut OpenReplica<'_>) -> Woken {
+        self.pursue_wishes(open);
+        let log_end = next_index(open.store.machine.log.state().last());
+        if std::mem::replace(&mut open.last_seen_log_end, log_end) != log_end {
+            open.hurry();
         }
-        let is_active = Instant::now() < run.active_until;
-        let turns = &run.node.turns;
+        let is_active = Instant::now() < open.active_until;
+        let turns = &open.node.turns;
         // An active group wakes often, and an idle one rarely. `active_interval` grows with the number of
         // active groups on this node, and the guard `_active` adds this group to that number.
         let _active = is_active.then(|| turns.count_as_active());
@@ -234,19 +234,19 @@ impl Group {
                 self.handle_command(command);
                 Woken::Turn
             }
-            Some(order) = run.orders.recv() => match order {
+            Some(order) = open.orders.recv() => match order {
                 Order::Reopen(repair) => Woken::End(Ok(Next::Open(repair))),
                 Order::HandOver(to) => Woken::HandOver(to),
             },
             // This node's data directory has turned out to be a copy, and has taken a new id.
-            _ = run.disk_id.changed() => Woken::End(Ok(Next::Open(Repair::Nothing))),
-            changed = run.metrics.changed() => match changed {
+            _ = open.disk_id.changed() => Woken::End(Ok(Next::Open(Repair::Nothing))),
+            changed = open.metrics.changed() => match changed {
                 Ok(()) => Woken::Turn,
-                Err(_) => Woken::End(run.outcome_after_raft_stop()),
+                Err(_) => Woken::End(open.outcome_after_raft_stop()),
             },
             // Activity in the log wakes an idle group. An active one has its next turn soon anyway.
-            () = run.store.machine.log.activity().group.notified(), if !is_active => {
-                run.hurry();
+            () = open.store.machine.log.activity().group.notified(), if !is_active => {
+                open.hurry();
                 Woken::Turn
             }
             () = sleep_until(turn_at) => Woken::Turn,

@@ -1,10 +1,10 @@
 //! Recent batches in memory, for live consumers.
 //!
-//! The window is only a cache. It gets a batch after the journal has synced it, so a consumer that misses a
-//! batch here finds it in the files. That lets the window drop any batch at any time, and keep none while no
-//! consumer is live. Its batches never have a gap between them, so a binary search finds an event.
+//! The cache gets a batch after the journal has synced it, so a consumer that misses a batch here finds it in
+//! the files. That lets the cache drop any batch at any time, and keep none while no consumer is live. Its
+//! batches never have a gap between them, so a binary search finds an event.
 //!
-//! In a stream whose commits wait for replication, the window also has events that aren't committed yet. Each
+//! In a stream whose commits wait for replication, the cache also has events that aren't committed yet. Each
 //! consumer checks its own limit before it reads an event.
 
 use std::collections::VecDeque;
@@ -15,16 +15,16 @@ use disruptor_runtime::Sequence;
 use super::batch::Batch;
 use crate::memory::{Account, Reservation, Use};
 
-/// The window's reservation is a multiple of this size, so that most commits don't change it.
+/// The cache's reservation is a multiple of this size, so that most commits don't change it.
 const RESERVATION_STEP_BYTES: usize = 64 << 10;
 
-/// If the newest batch is no larger than this, it stays in the window even when the memory budget is
+/// If the newest batch is no larger than this, it stays in the cache even when the memory budget is
 /// exhausted. Otherwise, every live consumer would have to read each new event from disk.
 const MIN_KEPT_BYTES: usize = 2 << 20;
 
 /// The latest batches, up to a number of bytes.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct BatchCache {
     batches: RwLock<Batches>,
     /// The size of the events, beyond which the oldest batches are evicted.
     max_bytes: usize,
@@ -57,7 +57,7 @@ impl Batches {
     }
 
     fn append(&mut self, batch: Arc<Batch>) {
-        // The window misses a batch that is too large, or that comes while no consumer reads from memory.
+        // The cache misses a batch that is too large, or that comes while no consumer reads from memory.
         // `list` must have no gaps, so after such a miss it starts afresh.
         if self.list.back().is_some_and(|last| last.end() != batch.first()) {
             self.clear();
@@ -106,7 +106,7 @@ impl Batches {
     }
 }
 
-impl Window {
+impl BatchCache {
     pub(crate) fn new(max_bytes: usize, account: &Account) -> Self {
         let reservation = account.empty(Use::Windows);
         let batches = Batches { list: VecDeque::new(), event_bytes: 0, held_bytes: 0, reservation };
@@ -115,10 +115,10 @@ impl Window {
         Self { batches: RwLock::new(batches), max_bytes, max_batch_bytes }
     }
 
-    /// Adds a batch, and evicts the oldest batches if the window exceeds its size or the memory budget. A
+    /// Adds a batch, and evicts the oldest batches if the cache exceeds its size or the memory budget. A
     /// consumer that already holds an evicted batch can still read it.
     ///
-    /// May return a batch that neither the window nor anybody else holds, so that the caller can reuse its
+    /// May return a batch that neither the cache nor anybody else holds, so that the caller can reuse its
     /// buffers.
     pub(crate) fn push(&self, batch: impl Into<Arc<Batch>>) -> Option<Batch> {
         let batch = batch.into();
@@ -165,35 +165,34 @@ mod tests {
 
     #[test]
     fn window_finds_each_event_and_drops_the_oldest_batches() {
-        let window = Window::new(8, &Account::default());
-        window.push(batch(5, &["a", "", "bcd"]));
-        window.push(batch(8, &["efgh"]));
-        let event =
-            |sequence| window.find(sequence).map(|batch| batch.get(sequence).expect("found").to_vec());
+        let cache = BatchCache::new(8, &Account::default());
+        cache.push(batch(5, &["a", "", "bcd"]));
+        cache.push(batch(8, &["efgh"]));
+        let event = |sequence| cache.find(sequence).map(|batch| batch.get(sequence).expect("found").to_vec());
         assert_eq!(event(5).as_deref(), Some(&b"a"[..]));
         assert_eq!(event(6).as_deref(), Some(&b""[..]));
         assert_eq!((event(4), event(9)), (None, None));
-        window.push(batch(9, &["i"]));
+        cache.push(batch(9, &["i"]));
         assert_eq!((event(7), event(8).as_deref()), (None, Some(&b"efgh"[..])));
     }
 
     #[test]
     fn window_stays_within_its_share_of_the_budget() {
         let budget = crate::memory::Budget::new(8 << 20);
-        let window = Window::new(usize::MAX, &budget.account("a"));
+        let cache = BatchCache::new(usize::MAX, &budget.account("a"));
         let event = "x".repeat(100_000);
-        (0..50).for_each(|sequence| _ = window.push(batch(sequence, &[&event])));
-        assert!(window.find(30).is_none() && window.find(45).is_some());
+        (0..50).for_each(|sequence| _ = cache.push(batch(sequence, &[&event])));
+        assert!(cache.find(30).is_none() && cache.find(45).is_some());
         assert!((500_000..=1 << 20).contains(&budget.usage().total_bytes()));
-        window.clear();
+        cache.clear();
         assert_eq!(budget.usage().total_bytes(), 0);
     }
 
     #[test]
     fn window_never_has_a_gap() {
-        let window = Window::new(100, &Account::default());
-        window.push(batch(0, &["a"]));
-        window.push(batch(7, &["b"]));
-        assert!(window.find(0).is_none() && window.find(3).is_none() && window.find(7).is_some());
+        let cache = BatchCache::new(100, &Account::default());
+        cache.push(batch(0, &["a"]));
+        cache.push(batch(7, &["b"]));
+        assert!(cache.find(0).is_none() && cache.find(3).is_none() && cache.find(7).is_some());
     }
 }

@@ -19,9 +19,9 @@ const HEAD_BYTES: usize = 16;
 /// Writes are padded to this size, so that most syncs needn't record a new file size.
 const BLOCK_BYTES: usize = 4096;
 
-/// The two files of a saved state. They have nothing to do with the slots of a ring.
+/// The two files of a saved state.
 #[derive(Debug)]
-pub(super) struct Slots {
+pub(super) struct AlternatingFiles {
     directory: PathBuf,
     files: [LazyFile; 2],
     /// The counter of the last complete save, or 0 if there is none.
@@ -35,7 +35,7 @@ struct Save<'a> {
     contents: &'a [u8],
 }
 
-impl Slots {
+impl AlternatingFiles {
     /// Reads both files to find the counter of the last complete save. The counter is 0 if neither file is
     /// intact.
     pub(super) fn open(directory: &Path) -> Result<Self, Error> {
@@ -145,13 +145,13 @@ mod tests {
     #[test]
     fn a_torn_save_leaves_the_previous_state_and_two_damaged_files_are_an_error() {
         let scratch = tempfile::tempdir().expect("a directory");
-        let read = || Slots::open(scratch.path()).expect("opened").read();
+        let read = || AlternatingFiles::open(scratch.path()).expect("opened").read();
         let tear = |file| std::fs::write(path(scratch.path(), file), [7; 40]).expect("written");
         tear(1);
         assert_eq!(read().expect("readable"), None);
-        let mut slots = Slots::open(scratch.path()).expect("opened");
+        let mut alternating = AlternatingFiles::open(scratch.path()).expect("opened");
         for contents in [&[1; 5000][..], b"second", b"third"] {
-            slots.write(contents).expect("saved");
+            alternating.write(contents).expect("saved");
             assert_eq!(read().expect("readable").as_deref(), Some(contents));
         }
         tear(0);

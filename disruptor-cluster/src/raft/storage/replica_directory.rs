@@ -19,7 +19,7 @@ use disruptor_engine::{Options, lock};
 use tokio::time::Instant;
 
 use super::file::{read_file, write_file};
-use super::identity::Identity;
+use super::identity::DiskIdentity;
 use super::wal::OpenLogs;
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{Key, ReplicaId};
@@ -30,16 +30,16 @@ use crate::replication::replica_file::RAFT_DIRECTORY;
 /// How long a recovery waits for damaged replicas to open.
 pub(crate) const HEALING_TIME: Duration = Duration::from_secs(10);
 
-/// What the sites of a node share.
+/// What the replicas of a node share.
 pub(crate) struct Storage {
     pub(crate) world: Arc<dyn World>,
-    pub(crate) identity: Arc<Identity>,
+    pub(crate) identity: Arc<DiskIdentity>,
     /// Each open log has a clone.
     pub(crate) open_logs: Arc<OpenLogs>,
 }
 
 /// Where a replica is stored.
-pub(crate) struct Site {
+pub(crate) struct ReplicaDirectory {
     pub(crate) storage: Arc<Storage>,
     pub(crate) key: Key,
     pub(crate) directory: PathBuf,
@@ -52,7 +52,7 @@ pub(crate) fn log_name(replica: ReplicaId) -> String {
     format!("log-{replica:016x}")
 }
 
-impl Site {
+impl ReplicaDirectory {
     pub(crate) fn new(storage: Arc<Storage>, key: Key, directory: PathBuf, options: Options) -> Self {
         Self { storage, key, directory, options, may_drop_damage_until: Mutex::default() }
     }
@@ -79,8 +79,8 @@ impl Site {
         self: &Arc<Self>,
         job: F,
     ) -> impl Future<Output = T> + Send + use<T, F> {
-        let site = Arc::clone(self);
-        self.storage.world.unblock(move || job(&site))
+        let replica_directory = Arc::clone(self);
+        self.storage.world.unblock(move || job(&replica_directory))
     }
 
     pub(crate) fn read_checkpoint(&self) -> io::Result<Checkpoint> {

@@ -1,9 +1,9 @@
-//! A run: an immutable index file for consecutive events of one segment. `docs/reference/formats.md`
+//! An immutable index file for consecutive events of one segment. `docs/reference/formats.md`
 //! specifies the format.
 //!
-//! Runs aren't synced. A power failure can therefore damage a run, and the checksums detect the damage.
+//! Files aren't synced. A power failure can therefore damage a file, and the checksums detect the damage.
 //!
-//! A run has a head, and then records: first its entries, then its blocks. The records are stored in pages,
+//! A file has a head, and then records: first its entries, then its blocks. The records are stored in pages,
 //! each with a checksum.
 
 use std::fs::{self, File};
@@ -17,7 +17,7 @@ use crate::fields::Fields;
 
 const MAGIC: [u8; 8] = *b"DPINDEX1";
 
-/// A run is written under this name, and then renamed.
+/// A file is written under this name, and then renamed.
 const UNFINISHED: &str = "unfinished";
 
 const RECORD_BYTES: usize = 20;
@@ -33,7 +33,7 @@ type Record = [u32; 5];
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry {
     pub(super) hash: u32,
-    /// The event's sequence minus the run's first sequence.
+    /// The event's sequence minus the file's first sequence.
     pub(super) relative_sequence: u32,
     /// The event's offset in its segment. `length` and `checksum` are those of the event, too.
     pub(super) offset: u32,
@@ -58,11 +58,11 @@ impl Entry {
 /// Consecutive events, for searches by time.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Block {
-    /// The sequence of the block's first event minus the run's first sequence.
+    /// The sequence of the block's first event minus the file's first sequence.
     pub(super) relative_sequence: u32,
     /// The offset of that event's frame.
     pub(super) frame_offset: u32,
-    /// The latest time of any event from the start of the run to the end of this block. This value never
+    /// The latest time of any event from the start of the file to the end of this block. This value never
     /// decreases from block to block, even if the times of the events do.
     pub(super) max_time: u64,
 }
@@ -77,47 +77,47 @@ impl Block {
     }
 }
 
-/// The head of a run. The file has the entries first, and then the blocks.
+/// The head of an index file, which has the entries first, and then the blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Run {
+pub(super) struct IndexFile {
     pub(super) first: Sequence,
     pub(super) end: Sequence,
     pub(super) segment: u64,
     pub(super) max_time: u64,
-    /// The offset and the checksum of the frame with the run's last event. A journal only grows at its end,
-    /// so if the journal has this frame, it also has all the other events of the run.
+    /// The offset and the checksum of the frame with the file's last event. A journal only grows at its end,
+    /// so if the journal has this frame, it also has all the other events of the file.
     pub(super) last_frame: u32,
     pub(super) frame_checksum: u32,
     pub(super) entry_count: u32,
     pub(super) block_count: u32,
 }
 
-/// The next entry of a run that is being merged.
+/// The next entry of a file that is being merged.
 #[derive(Clone, Copy)]
 struct Cursor {
     entry: Entry,
-    /// The index of the run's reader.
+    /// The index of the file's reader.
     source: usize,
-    /// The entry's index in its run.
+    /// The entry's index in its file.
     index: u32,
 }
 
 impl Cursor {
-    /// Returns a cursor at the entry `index` of `readers[source]`, or `None` if that run has no more entries.
-    /// `first` is the first sequence of the merged run.
+    /// Returns a cursor at the entry `index` of `readers[source]`, or `None` if that file has no more
+    /// entries. `first` is the first sequence of the merged file.
     fn read(
-        readers: &mut [RunReader],
+        readers: &mut [IndexReader],
         source: usize,
         index: u32,
         first: Sequence,
     ) -> io::Result<Option<Self>> {
         let reader = &mut readers[source];
-        if index >= reader.run.entry_count {
+        if index >= reader.index_file.entry_count {
             return Ok(None);
         }
         let mut entry = reader.entry(index)?;
-        let earlier_events = (reader.run.first - first) as u32;
-        // The sequence was relative to the start of its own run. Make it relative to `first`.
+        let earlier_events = (reader.index_file.first - first) as u32;
+        // The sequence was relative to the start of its own file. Make it relative to `first`.
         entry.relative_sequence += earlier_events;
         Ok(Some(Self { entry, source, index }))
     }
@@ -127,12 +127,12 @@ fn damaged() -> io::Error {
     io::Error::new(ErrorKind::InvalidData, "its checksum is wrong")
 }
 
-impl Run {
+impl IndexFile {
     pub(super) fn path(&self, directory: &Path) -> PathBuf {
         directory.join(format!("{:020}-{:020}.run", self.first, self.end))
     }
 
-    /// Returns the sequence after a run's last event, from a file name of the form `FIRST-END.run`.
+    /// Returns the sequence after a file's last event, from a file name of the form `FIRST-END.run`.
     pub(super) fn end_of(path: &Path) -> Option<Sequence> {
         path.file_name()?.to_str()?.strip_suffix(".run")?.split_once('-')?.1.parse().ok()
     }
@@ -151,7 +151,7 @@ impl Run {
         bytes
     }
 
-    /// Reads the head of a file. Returns `None` if the file isn't an intact run of this version.
+    /// Reads the head of a file. Returns `None` if the file isn't intact, or has another version.
     pub(super) fn read_head(path: &Path) -> io::Result<Option<Self>> {
         let mut bytes = [0; HEAD_BYTES];
         match File::open(path)?.read_exact_at(&mut bytes, 0) {
@@ -164,7 +164,7 @@ impl Run {
     /// Decodes a head. Returns `None` if its magic or its checksum is wrong.
     fn from_bytes(bytes: [u8; HEAD_BYTES]) -> Option<Self> {
         let mut fields = Fields(&bytes[MAGIC.len()..]);
-        let run = Self {
+        let index_file = Self {
             first: fields.i64()?,
             end: fields.i64()?,
             segment: fields.u64()?,
@@ -175,7 +175,7 @@ impl Run {
             block_count: fields.u32()?,
         };
         // Encoding the head again checks its magic and its checksum.
-        (run.to_bytes() == bytes).then_some(run)
+        (index_file.to_bytes() == bytes).then_some(index_file)
     }
 
     /// Returns the checksum of a page. It also covers the head and the page's number, so that a page of
@@ -190,7 +190,7 @@ impl Run {
     pub(super) fn write(
         &self,
         directory: &Path,
-        add_records: &mut dyn FnMut(&mut RunWriter) -> io::Result<()>,
+        add_records: &mut dyn FnMut(&mut IndexWriter) -> io::Result<()>,
     ) -> io::Result<()> {
         if let Err(error) = fs::create_dir(directory)
             && error.kind() != ErrorKind::AlreadyExists
@@ -199,7 +199,7 @@ impl Run {
         }
         let unfinished = directory.join(UNFINISHED);
         let file = BufWriter::with_capacity(64 << 10, File::create(&unfinished)?);
-        let mut writer = RunWriter { file, head: self.to_bytes(), page_bytes: Vec::new(), page_number: 0 };
+        let mut writer = IndexWriter { file, head: self.to_bytes(), page_bytes: Vec::new(), page_number: 0 };
         let mut write_and_rename = || {
             writer.file.write_all(&writer.head)?;
             add_records(&mut writer)?;
@@ -215,17 +215,20 @@ impl Run {
         result
     }
 
-    /// Writes one run that replaces consecutive runs of a segment. This holds one page of each run in memory.
-    pub(super) fn merge(runs: &[Self], directory: &Path) -> io::Result<Self> {
-        // The merged run ends where the last run does, so it takes its end and its last frame from that run.
+    /// Writes one file that replaces consecutive files of a segment. This holds one page of each file in
+    /// memory.
+    pub(super) fn merge(files: &[Self], directory: &Path) -> io::Result<Self> {
+        // The merged file ends where the last file does, so it takes its end and its last frame from that
+        // file.
         let merged = Self {
-            first: runs[0].first,
-            max_time: runs.iter().map(|run| run.max_time).max().unwrap_or(0),
-            entry_count: runs.iter().map(|run| run.entry_count).sum(),
-            block_count: runs.iter().map(|run| run.block_count).sum(),
-            ..runs[runs.len() - 1]
+            first: files[0].first,
+            max_time: files.iter().map(|index_file| index_file.max_time).max().unwrap_or(0),
+            entry_count: files.iter().map(|index_file| index_file.entry_count).sum(),
+            block_count: files.iter().map(|index_file| index_file.block_count).sum(),
+            ..files[files.len() - 1]
         };
-        let mut readers = runs.iter().map(|run| run.open(directory)).collect::<io::Result<Vec<_>>>()?;
+        let mut readers =
+            files.iter().map(|index_file| index_file.open(directory)).collect::<io::Result<Vec<_>>>()?;
         merged.write(directory, &mut |writer| {
             merge_entries(&mut readers, merged.first, writer)?;
             join_blocks(&mut readers, merged.first, writer)
@@ -233,16 +236,16 @@ impl Run {
         Ok(merged)
     }
 
-    pub(super) fn open(&self, directory: &Path) -> io::Result<RunReader> {
+    pub(super) fn open(&self, directory: &Path) -> io::Result<IndexReader> {
         let path = self.path(directory);
         let file = File::open(&path)?;
         let head = self.to_bytes();
-        Ok(RunReader { run: *self, head, path, file, cached_page: None, page_bytes: Vec::new() })
+        Ok(IndexReader { index_file: *self, head, path, file, cached_page: None, page_bytes: Vec::new() })
     }
 }
 
-/// Writes the entries of all runs in their sort order, with sequences relative to `first`.
-fn merge_entries(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
+/// Writes the entries of all files in their sort order, with sequences relative to `first`.
+fn merge_entries(readers: &mut [IndexReader], first: Sequence, writer: &mut IndexWriter) -> io::Result<()> {
     let mut cursors = Vec::new();
     for source in 0..readers.len() {
         if let Some(at_first_entry) = Cursor::read(readers, source, 0, first)? {
@@ -265,14 +268,14 @@ fn index_of_least(cursors: &[Cursor]) -> Option<usize> {
     (0..cursors.len()).min_by_key(|index| cursors[*index].entry.order())
 }
 
-/// `first` is the first sequence of the merged run.
-fn join_blocks(readers: &mut [RunReader], first: Sequence, writer: &mut RunWriter) -> io::Result<()> {
+/// `first` is the first sequence of the merged file.
+fn join_blocks(readers: &mut [IndexReader], first: Sequence, writer: &mut IndexWriter) -> io::Result<()> {
     let mut max_time = 0;
     for reader in readers {
-        let earlier_events = (reader.run.first - first) as u32;
-        for index in 0..reader.run.block_count {
+        let earlier_events = (reader.index_file.first - first) as u32;
+        for index in 0..reader.index_file.block_count {
             let block = reader.block(index)?;
-            // Both fields count from the start of a run, so they must include the earlier runs too.
+            // Both fields count from the start of a file, so they must include the earlier files too.
             max_time = block.max_time.max(max_time);
             let relative_sequence = block.relative_sequence + earlier_events;
             writer.add_block(Block { relative_sequence, max_time, ..block })?;
@@ -281,15 +284,15 @@ fn join_blocks(readers: &mut [RunReader], first: Sequence, writer: &mut RunWrite
     Ok(())
 }
 
-/// Appends the records of a new run.
-pub(super) struct RunWriter {
+/// Appends the records of a new file.
+pub(super) struct IndexWriter {
     file: BufWriter<File>,
     head: Vec<u8>,
     page_bytes: Vec<u8>,
     page_number: u32,
 }
 
-impl RunWriter {
+impl IndexWriter {
     pub(super) fn add_entry(&mut self, entry: Entry) -> io::Result<()> {
         self.add(entry.to_record())
     }
@@ -309,16 +312,16 @@ impl RunWriter {
     /// Writes the collected records as a page, followed by its checksum, and begins the next page.
     fn end_page(&mut self) -> io::Result<()> {
         self.file.write_all(&self.page_bytes)?;
-        self.file.write_all(&Run::page_checksum(&self.head, self.page_number, &self.page_bytes))?;
+        self.file.write_all(&IndexFile::page_checksum(&self.head, self.page_number, &self.page_bytes))?;
         self.page_bytes.clear();
         self.page_number += 1;
         Ok(())
     }
 }
 
-/// Reads the records of a run, and caches the last page.
-pub(super) struct RunReader {
-    run: Run,
+/// Reads the records of a file, and caches the last page.
+pub(super) struct IndexReader {
+    index_file: IndexFile,
     head: Vec<u8>,
     path: PathBuf,
     file: File,
@@ -326,9 +329,9 @@ pub(super) struct RunReader {
     page_bytes: Vec<u8>,
 }
 
-impl RunReader {
-    /// Returns the record with this index. If its page can't be read, this removes the run's file, so that
-    /// the index rebuilds the run from the journal.
+impl IndexReader {
+    /// Returns the record with this index. If its page can't be read, this removes the file, so that
+    /// the index rebuilds the file from the journal.
     #[inline]
     fn record(&mut self, index: u32) -> io::Result<Record> {
         let page = index / PAGE_RECORDS;
@@ -345,13 +348,13 @@ impl RunReader {
     /// Reads a page into the cache, and verifies its checksum. After a failure, no page counts as cached.
     fn load_page(&mut self, page: u32) -> io::Result<()> {
         self.cached_page = None;
-        let remaining_records = self.run.record_count() - page * PAGE_RECORDS;
+        let remaining_records = self.index_file.record_count() - page * PAGE_RECORDS;
         let length = remaining_records.min(PAGE_RECORDS) as usize * RECORD_BYTES;
         self.page_bytes.resize(length + CHECKSUM_BYTES, 0);
         let page_offset = HEAD_BYTES as u64 + u64::from(page) * PAGE_BYTES;
         self.file.read_exact_at(&mut self.page_bytes, page_offset)?;
         let (records, checksum) = self.page_bytes.split_at(length);
-        if checksum != Run::page_checksum(&self.head, page, records) {
+        if checksum != IndexFile::page_checksum(&self.head, page, records) {
             return Err(damaged());
         }
         self.cached_page = Some(page);
@@ -364,7 +367,7 @@ impl RunReader {
 
     fn block(&mut self, index: u32) -> io::Result<Block> {
         // The records of the blocks follow those of the entries.
-        self.record(self.run.entry_count + index).map(Block::from_record)
+        self.record(self.index_file.entry_count + index).map(Block::from_record)
     }
 
     /// Returns the first index in `low..high` whose record satisfies `is_reached`, or else `high`. This is a
@@ -384,17 +387,17 @@ impl RunReader {
 
     /// Returns the number of entries that sort before this hash and sequence. This is a binary search.
     pub(super) fn count_entries_before(&mut self, hash: u32, relative_sequence: u32) -> io::Result<u32> {
-        self.search(0, self.run.entry_count, &|record| {
+        self.search(0, self.index_file.entry_count, &|record| {
             let entry = Entry::from_record(record);
             (entry.hash, entry.relative_sequence) >= (hash, relative_sequence)
         })
     }
 
-    /// Returns the first block with an event at or after this time. The run must have such an event.
+    /// Returns the first block with an event at or after this time. The file must have such an event.
     pub(super) fn block_at(&mut self, time: u64) -> io::Result<Block> {
         let is_reached = |record| Block::from_record(record).max_time >= time;
-        let first_block = self.run.entry_count;
-        let last_block = self.run.record_count() - 1;
+        let first_block = self.index_file.entry_count;
+        let last_block = self.index_file.record_count() - 1;
         // `search` excludes its upper bound, and returns that bound if nothing matches. So the result is the
         // last block if no earlier block reaches the time.
         let index = self.search(first_block, last_block, &is_reached)?;
