@@ -128,9 +128,8 @@ fn with_defaults(app: &App, definition: Definition) -> Definition {
 
 /// Create a pipeline
 ///
-/// A name is enough: `{"name": "orders"}` makes a durable stream. The definition can also be YAML, or TOML
-/// with the content type `application/toml`. If the pipeline exists with the same definition, this changes
-/// nothing.
+/// A name is enough: `{"name": "orders"}` makes a durable stream. The definition can also be YAML, or TOML with
+/// the content type `application/toml`. If the pipeline exists with the same definition, this changes nothing.
 #[utoipa::path(
     post,
     path = "/api/v1/disruptor",

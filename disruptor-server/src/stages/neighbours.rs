@@ -124,8 +124,8 @@ impl Neighbours {
             let Some(path) = find_path(&target, &definition.name, &targets_of) else { continue };
             let cycle = show_cycle(&definition.name, &path, self.hides_names());
             let text = format!("the pipelines would form a cycle: {cycle}");
-            let help = "change or remove one of these routes, so that no event can return to a pipeline that it \
-                        has left";
+            let help = "change or remove one of these routes, so that no event can return to a pipeline that \
+                        it has left";
             return Err(Problem::new(text).at(pointer).help(help));
         }
         Ok(())

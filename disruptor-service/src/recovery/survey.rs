@@ -48,6 +48,7 @@ impl Survey {
     /// that is `None`. Outputs, effects and rerouted shards are left out, so that they can't affect the test.
     pub(crate) fn with_only(&self, snapshot: Option<&Candidate>, manifest: &Manifest) -> Self {
         Self {
+            is_standby: self.is_standby,
             log: self.log.clone(),
             manifest: manifest.clone(),
             lists_stages: true,

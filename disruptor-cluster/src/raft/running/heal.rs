@@ -1,8 +1,7 @@
 //! Damage has two repairs. Neither erases anything.
 //!
 //! 1. **Fetch what is missing**: a gap in a journal, or a consumer's files. That loses nothing, so the
-//! replica
-//!    keeps its vote, and it works between replicas that are all damaged.
+//!    replica keeps its vote, and it works between replicas that are all damaged.
 //! 2. **Move the replica aside**, and fetch it again. That costs the vote until the replica has caught up, so
 //!    it waits for an intact leader that has a majority without this replica.
 //!

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use super::wal::{OpenLogs, Record, Wal, closed, entries_in, last_events_end};
 use crate::raft::formats::checkpoint::Checkpoint;
 use crate::raft::formats::types::{
-    Ballot, Change, Entry, HistoryId, Id, LogId, StoredEntry, Types, Vote, content_bytes, next_index,
+    Ballot, Change, Entry, HistoryId, Id, LogId, Types, Vote, content_bytes, next_index,
 };
 use crate::raft::world::World;
 

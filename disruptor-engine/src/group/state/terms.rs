@@ -7,7 +7,7 @@ use disruptor_runtime::Sequence;
 
 use super::GroupState;
 use crate::group::lease;
-use crate::group::stored::{self, LeaseTerm};
+use crate::group::stored;
 
 impl GroupState {
     /// Seals an inherited term: its leases, and those of earlier terms, then count only for the events below

@@ -59,8 +59,8 @@ const NO_LEASE: u64 = 0;
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(in crate::http) struct PullQuery {
-    /// The maximum number of events. The default is 10. A response has at most 10,000 events, and ends after
-    /// 4 MiB.
+    /// The maximum number of events. The default is 10. A response has at most 10,000 events, and ends after 4
+    /// MiB.
     #[param(value_type = i64, minimum = 1)]
     max: Option<Count>,
     /// How many seconds to wait for the first event, up to 300. By default, the request doesn't wait.

@@ -134,8 +134,8 @@ fn reused_number(sequence: i64) -> ApiError {
 /// Connect to a service
 ///
 /// Opens a WebSocket that carries many calls and queries at the same time, and on which calls can be sent
-/// again without being applied twice. It can also carry a session's messages. `docs/reference/protocol.md`
-/// describes its frames. Calls need the role `write`.
+/// again without being applied twice. It can also carry a session's messages. `docs/reference/protocol.md` describes its frames. Calls need the role
+/// `write`.
 #[utoipa::path(
     get,
     path = "/api/v1/disruptor/{pipeline}/connect",
