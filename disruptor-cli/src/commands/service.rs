@@ -162,9 +162,17 @@ impl Service {
     fn run_on_partitions(&self, client: &Client, shared: &Shared, partitions: &[String]) -> Result {
         let mut rows = Vec::new();
         let mut failure = None;
+        let mut needless_restarts = 0;
         for name in partitions {
             let status = match self {
-                Self::Restart { .. } => client.service(name).restart().map_err(CommandError::from),
+                Self::Restart { .. } => match client.service(name).restart() {
+                    Err(error) if error.status() == Some(409) => {
+                        needless_restarts += 1;
+                        client.service(name).status()
+                    }
+                    restarted => restarted,
+                }
+                .map_err(CommandError::from),
                 Self::Snapshot { .. } => take_snapshot(client, shared, name),
                 Self::Upgrade { to, .. } => client.service(name).upgrade(*to).map_err(CommandError::from),
                 _ => client.service(name).status().map_err(CommandError::from),
@@ -184,6 +192,9 @@ impl Service {
             }
         }
         show(shared.output, &json!(rows), FIELDS)?;
+        if needless_restarts == partitions.len() {
+            return Err(CommandError::usage("no partition has failed, so none needs a restart"));
+        }
         failure.map_or(Ok(()), Err)
     }
 
@@ -228,6 +239,16 @@ impl Service {
                 let rows =
                     pipelines.iter().filter_map(|it| Some(row(shared, &it.name, it.service.as_ref()?)));
                 let rows: Vec<_> = rows.collect();
+                // Without its servers, nothing tells whether such a pipeline is a service's log.
+                for it in pipelines.iter().filter(|it| it.service.is_none()) {
+                    if let Some(problem) = &it.problem {
+                        anstream::eprintln!(
+                            "warning: `{}` is unavailable: {}",
+                            plain(&it.name),
+                            plain(problem)
+                        );
+                    }
+                }
                 if rows.is_empty() {
                     anstream::eprintln!(
                         "this server has no services: a program adds one with `Builder::service`"

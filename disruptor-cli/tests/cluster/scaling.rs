@@ -102,20 +102,24 @@ impl Cluster {
 
     fn new(second_site: usize) -> Self {
         let scratch = tempfile::tempdir().expect("a directory");
-        let ports = Vec::from_iter((0..6).map(|_| free_port()));
+        let ports = Vec::from_iter((0..7).map(|_| free_port()));
         let mut cluster = Self { scratch, ports, second_site, running: BTreeMap::new() };
         (0..3).for_each(|node| cluster.start(node));
         cluster
     }
 
     fn start(&mut self, node: usize) {
+        self.running.insert(node, self.builder(node).start().expect("started"));
+    }
+
+    fn builder(&self, node: usize) -> Builder {
         let peers = [0, 1, 2, node].map(|it| (format!("n{it}"), format!("127.0.0.1:{}", self.ports[it])));
         let cluster = json!({"node": format!("n{node}"), "peers": BTreeMap::from(peers), "second_site": node >= self.second_site});
         let config = json!({"server": {"cluster": cluster}, "pipelines": [{"name": "bank", "replicas": 3}]});
         let file = self.scratch.path().join(format!("n{node}.json"));
         fs::write(&file, config.to_string()).expect("written");
         let builder = Server::builder().config(file).data(self.scratch.path().join(format!("n{node}")));
-        self.running.insert(node, with_bank(builder, Self::PARTITIONS).start().expect("started"));
+        with_bank(builder, Self::PARTITIONS)
     }
 
     fn stop(&mut self, node: usize) {
@@ -169,6 +173,8 @@ fn a_service_with_partitions_is_one_service_on_one_server() {
         assert_eq!(bank.skip(0).expect_err("it names no partition").code(), Some(Code::Partitioned));
         let table = run(&server, &["--token", secret, "service", "snapshot", "bank"]).expect("taken");
         assert_eq!(table.matches("live").count(), 4, "{table}");
+        let refusal = run(&server, &["--token", secret, "service", "restart", "bank"]).expect_err("all run");
+        assert!(refusal.contains("no partition has failed"), "{refusal}");
         server.stop(Duration::from_secs(5)).expect("stopped");
 
         for partitions in [3, 5] {
@@ -317,5 +323,57 @@ fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
         until("it returns as a standby", || is_standby(&cluster.client(3), "n0"));
         until("it copies the new history", || cluster.run(0, &stale).contains("-11"));
         assert!(cluster.voters(3).values().all(|it| *it == ["n3", "n4"]));
+    });
+}
+
+#[test]
+fn a_server_keeps_its_site_and_what_never_crossed_the_link_is_moved_aside() {
+    within("a server keeps its site", || {
+        let mut cluster = Cluster::new(3);
+        wait_for_payments(&cluster.client(0), 0);
+        cluster.start(3);
+        let stale = ["service", "query", "bank", "--name", "total", "null", "--stale"];
+        cluster.run(3, &stale);
+        cluster.run(3, &["check"]);
+        cluster.stop(3);
+        cluster.run(0, &["pipeline", "create", "late"]);
+        until("the first site has it", || (0..3).all(|node| cluster.has(node, "late")));
+        (0..3).for_each(|node| cluster.stop(node));
+
+        for (node, second_site, fix) in [(3, 6, "with `--second-site`"), (0, 0, "without `--second-site`")] {
+            cluster.second_site = second_site;
+            let refusal = cluster.builder(node).start().expect_err("its site has changed").to_string();
+            assert!(refusal.contains(fix), "{refusal}");
+        }
+        cluster.second_site = 3;
+        cluster.start(3);
+        cluster.run(3, &["cluster", "recover", "--lost", "n0,n1,n2", "--yes"]);
+        (0..3).for_each(|node| cluster.start(node));
+        until("it is moved aside", || (0..3).all(|node| !cluster.has(node, "late")));
+        until("that is reported", || cluster.run(0, &["alerts"]).contains("late.aside"));
+        assert!(!cluster.voters(3).contains_key("late"));
+    });
+}
+
+#[test]
+fn a_pipeline_whose_servers_are_all_lost_is_shown_as_unavailable() {
+    within("a pipeline loses its servers", || {
+        let mut cluster = Cluster::new(7);
+        wait_for_payments(&cluster.client(0), 0);
+        (3..7).for_each(|node| cluster.start(node));
+        let new = ["n3", "n4", "n5", "n6"].map(str::to_owned);
+        until("all servers vote", || cluster.client(6).rebalance_plan(&new).is_ok());
+        (0..3).for_each(|node| cluster.stop(node));
+
+        until("it is unavailable", || {
+            cluster.run(6, &["pipeline", "list"]).matches("unavailable").count() == 4
+        });
+        let alerts = cluster.run(6, &["alerts"]);
+        assert!(alerts.lines().any(|it| it.starts_with("critical") && it.contains("bank-1")), "{alerts}");
+        let rebalance = |without: &[String]| cluster.client(6).rebalance(without).expect_err("refused");
+        let refusal = format!("{:?}", rebalance(&["n0".to_owned()]));
+        assert!(refusal.contains("cluster remove n0"), "{refusal}");
+        ["n0", "n1", "n2"].iter().for_each(|name| drop(cluster.run(6, &["cluster", "remove", name])));
+        until("nothing can move", || rebalance(&[]).to_string().contains("none of its servers responds"));
     });
 }

@@ -16,6 +16,8 @@ use super::requests::Request;
 use super::{Raft, Replicas};
 use crate::util::lock;
 
+pub(super) const NO_SERVER: &str = "none of its servers responds";
+
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One server's replica of a pipeline.
@@ -92,8 +94,10 @@ impl Elsewhere {
         let standbys = self.list().remote_standbys().clone();
         let (server, report) = reports
             .iter()
-            .filter(|(server, _)| self.raft.is_connected(server) && !standbys.contains(*server))
+            .filter(|(server, _)| self.raft.is_connected(server))
             .filter_map(|(server, reports)| Some((server, reports.get(name)?)))
+            // A remote standby leads after a recovery from its replica, until the pipeline is moved.
+            .filter(|(server, it)| !standbys.contains(*server) || it.status.role == Role::Leader)
             .max_by_key(|(_, it)| (it.status.epoch, it.status.role == Role::Leader))?;
         Some((server.clone(), report.clone()))
     }
@@ -105,11 +109,16 @@ impl Elsewhere {
         reporting.or_else(|| servers.into_iter().find(|server| self.raft.is_connected(server)))
     }
 
+    /// Whether only other servers have this pipeline, and none of them is connected.
+    pub(super) fn is_lost(&self, name: &str) -> bool {
+        self.has(name) && self.holder(name).is_none()
+    }
+
     /// Returns the status of each pipeline that only other servers have.
     pub(crate) fn statuses(&self) -> BTreeMap<String, Status> {
         let status = |name: &str| match self.report(name) {
             Some((_, report)) => Status { role: Role::Standby, lag: 0, ..report.status },
-            None => Status { problem: Some("none of its servers responds".to_owned()), ..Status::default() },
+            None => Status { problem: Some(NO_SERVER.to_owned()), ..Status::default() },
         };
         self.names().into_iter().map(|name| (name.clone(), status(&name))).collect()
     }

@@ -2,12 +2,13 @@
 //! standby's own alerts say nothing about them. The alerts that this server raises about the cluster's state
 //! are in `warnings`, except the one for a leader that doesn't respond, and that of `http/reachability.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use disruptor_api::{Alert, AlertKind, AlertLevel, AlertOverrides, build};
 
 use super::Cluster;
+use super::elsewhere::NO_SERVER;
 use super::requests::Request;
 use crate::services::outputs_name;
 
@@ -21,15 +22,26 @@ impl Cluster {
     /// leader that doesn't respond causes an alert of its own.
     pub(crate) fn add_leaders_alerts(&self, alerts: &mut Vec<Alert>, overrides: &AlertOverrides) {
         let own_alerts = alerts.clone();
+        for name in self.elsewhere.names().into_iter().filter(|name| self.elsewhere.is_lost(name)) {
+            alerts.push(build!(Alert {
+                level: AlertLevel::Critical,
+                kind: AlertKind::Replication,
+                pipeline: Some(name),
+                text: format!("The pipeline accepts no events: {NO_SERVER}"),
+                help: "Start its servers. If they are lost for good, run `disruptor cluster recover`."
+                    .to_owned(),
+                since: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            }));
+        }
         let thresholds = serde_json::to_string(overrides).expect("it has only numbers");
         for (leader, pipelines) in self.pipelines_by_other_leader() {
             match Request::Alerts(&thresholds).ask::<String>(&self.raft, &leader, TIMEOUT) {
                 Ok(json) => {
                     for mut alert in serde_json::from_str::<Vec<Alert>>(&json).unwrap_or_default() {
-                        if alert.pipeline.as_ref().is_some_and(|name| pipelines.contains(name))
+                        if let Some(role) = alert.pipeline.as_ref().and_then(|name| pipelines.get(name))
                             && !own_alerts.iter().any(|own| covers(own, &alert))
                         {
-                            alert.text = format!("On the leader `{leader}`: {}", alert.text);
+                            alert.text = format!("On the {role} `{leader}`: {}", alert.text);
                             alerts.push(alert);
                         }
                     }
@@ -49,17 +61,20 @@ impl Cluster {
         }
     }
 
-    /// Returns the names of the pipelines that each other server leads, by that server's name. The leader of
+    /// Returns the pipelines that each other server reports on, with its role in them. The leader of
     /// a service also runs the stages of its outputs pipeline, so that pipeline is included.
-    fn pipelines_by_other_leader(&self) -> BTreeMap<String, BTreeSet<String>> {
-        let mut led = BTreeMap::<String, BTreeSet<String>>::new();
+    fn pipelines_by_other_leader(&self) -> BTreeMap<String, BTreeMap<String, &'static str>> {
+        let mut led = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (name, status) in self.all_statuses() {
-            let Some(leader) = status.leader.filter(|leader| leader != self.node()) else { continue };
+            // Only a replica can say why a pipeline has no leader.
+            let role = if status.leader.is_some() { "leader" } else { "standby" };
+            let holder = || self.elsewhere.holder(&name).filter(|_| self.elsewhere.has(&name));
+            let Some(leader) = status.leader.or_else(holder).filter(|it| it != self.node()) else { continue };
             let pipelines = led.entry(leader).or_default();
             if self.has_service(&name) {
-                pipelines.insert(outputs_name(&name));
+                pipelines.insert(outputs_name(&name), role);
             }
-            pipelines.insert(name);
+            pipelines.insert(name, role);
         }
         led
     }

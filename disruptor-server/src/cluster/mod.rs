@@ -35,7 +35,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use disruptor_api::{PipelineStatus, Problem};
+use disruptor_api::{PipelineState, PipelineStatus, Problem, build};
 use disruptor_cluster::membership::Membership;
 use disruptor_cluster::{Cluster as Raft, Error, Turn};
 use disruptor_engine::Sequence;
@@ -117,7 +117,7 @@ impl Cluster {
         self.replicas.statuses().into_iter().map(report).collect()
     }
 
-    /// Returns the status of the pipelines that only other servers have, if their leaders report it.
+    /// Returns the status of the pipelines that only other servers have, unless their holders don't report it.
     pub(crate) fn statuses_elsewhere(&self) -> BTreeMap<String, Option<PipelineStatus>> {
         let mut by_holder = BTreeMap::<_, Vec<_>>::new();
         for name in self.elsewhere.names() {
@@ -127,7 +127,12 @@ impl Cluster {
         }
         let mut all = BTreeMap::new();
         for (holder, names) in by_holder {
-            all.extend(names.iter().map(|name| (name.clone(), None)));
+            for name in &names {
+                let problem = Some(elsewhere::NO_SERVER.to_owned());
+                let lost =
+                    build!(PipelineStatus { name: name.clone(), state: PipelineState::Unavailable, problem });
+                all.insert(name.clone(), holder.is_none().then_some(lost));
+            }
             let request = requests::Request::Statuses(names);
             let json =
                 holder.and_then(|holder| request.ask::<String>(&self.raft, &holder, 4 * INTERVAL).ok());

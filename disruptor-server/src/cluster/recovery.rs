@@ -108,7 +108,8 @@ impl Cluster {
         }
         let text =
             format!("only the lost servers had `{}`; all other pipelines continue", orphans.join("`, `"));
-        let help = "start one of their servers, or delete these pipelines and restore them from a backup";
+        let help = "start one of their servers, or restore a backup: of a service with all its partitions, or of a \
+                    stream after `disruptor cluster remove` of each server and the stream's deletion";
         Err(Refusal::Conflict(Problem::new(text).help(help)))
     }
 }

@@ -57,10 +57,7 @@ impl Cluster {
     /// Returns what keeps the pipelines from being where their definitions ask for.
     fn placement_warnings(&self) -> Vec<String> {
         let list = self.elsewhere.list();
-        let mut all = Vec::new();
-        if !self.misplaced().is_empty() {
-            all.push("some pipelines aren't on as many servers as their `replicas` say; run `disruptor cluster rebalance`".to_owned());
-        }
+        let mut all = Vec::from_iter(self.misplacement().map(str::to_owned));
         let is_async = |it: &Listing| {
             definition_of(&it.definition).is_ok_and(|it| it.consistency == Some(Consistency::Async))
         };

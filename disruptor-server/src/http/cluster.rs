@@ -200,6 +200,7 @@ async fn run_command(
 ) -> Result<Response> {
     let cluster = cluster(app)?;
     cluster.replicas.ensure_running()?;
+    super::lookup::refuse_partitioned(app, &pipeline)?;
     if cluster.elsewhere.has(&pipeline) {
         let detail = format!("this server has no replica of `{pipeline}`");
         return Err(

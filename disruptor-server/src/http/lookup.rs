@@ -23,14 +23,19 @@ pub(super) fn find(app: &App, name: &str) -> Result<Arc<Hosted>> {
     app.pipelines.get(name).ok_or_else(|| explain_absence(app, name))
 }
 
+/// Fails if the name stands for all partitions of a service.
+pub(super) fn refuse_partitioned(app: &App, name: &str) -> Result {
+    let names = app.pipelines.services().pipelines_of(name);
+    let (Some(first), Some(last)) = (names.first(), names.last()) else { return Ok(()) };
+    let help = format!("send this request to one of them, from `{first}` to `{last}`");
+    let detail = format!("`{name}` has {} partitions", names.len());
+    Err(ApiError::bad_request(detail).code(Code::Partitioned).known(names).help(help))
+}
+
 /// Returns the error that says why no pipeline with this name is open.
 fn explain_absence(app: &App, name: &str) -> ApiError {
-    let names = app.pipelines.services().pipelines_of(name);
-    if !names.is_empty() {
-        let help =
-            format!("send this request to one of them, from `{}` to `{}`", names[0], names[names.len() - 1]);
-        let detail = format!("`{name}` has {} partitions", names.len());
-        return ApiError::bad_request(detail).code(Code::Partitioned).known(names).help(help);
+    if let Err(refusal) = refuse_partitioned(app, name) {
+        return refusal;
     }
     // Ask this before `is_replicated` below. When this server's replica appears, this answer can turn false
     // as `is_replicated` turns true. In the opposite order, both calls could return false, and an existing
@@ -80,6 +85,7 @@ fn no_such_pipeline(name: &str) -> ApiError {
 /// see. Adds nothing if there are none, or too many to list.
 pub(super) fn suggest_pipelines(app: &App, access: &Access, failure: ApiError) -> ApiError {
     let names = app.pipelines.list().into_iter().map(|it| it.pipeline.spec().name.clone());
+    let names = names.chain(app.cluster.iter().flat_map(|it| it.elsewhere.names()));
     // Take one name more than the limit, to find out whether there are too many.
     let names: Vec<_> = names.filter(|name| access.allows(app, name)).take(MAX_LISTED_NAMES + 1).collect();
     if names.is_empty() || names.len() > MAX_LISTED_NAMES {

@@ -17,7 +17,7 @@ use super::problem::{Result, json};
 #[serde(deny_unknown_fields, default)]
 #[into_params(parameter_in = Query)]
 pub(super) struct RebalanceQuery {
-    /// The servers that are about to leave, or are lost, separated by commas.
+    /// The servers that are about to leave, separated by commas.
     without: Option<String>,
 }
 

@@ -23,7 +23,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 Run this after a server has joined, or before one leaves. You can interrupt it, and repeat it.")]
 pub(crate) struct Rebalance {
-    /// Move all replicas away from these servers, which are about to leave or are lost
+    /// Move all replicas away from these servers, which are about to leave
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     without: Vec<String>,
     /// Only show the plan
@@ -70,7 +70,6 @@ fn describe(first: &Move, remaining: usize) -> String {
     let Move { pipeline, from, to, .. } = first;
     let action = match (first.kind, first.lag) {
         (MoveKind::Leader, _) => format!("handing over to {}", to.join(", ")),
-        _ if to.is_empty() && from.is_empty() => "waiting for its old servers to leave".to_owned(),
         _ if to.is_empty() => format!("removing it from {}", from.join(", ")),
         (_, Some(lag)) => format!("copying it to {}, {lag} events to go", to.join(", ")),
         (_, None) => format!("copying it to {}", to.join(", ")),

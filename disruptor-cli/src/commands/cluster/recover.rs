@@ -36,15 +36,17 @@ impl Recover {
         let client = client::connect(shared)?;
         let plan = client.recovery_plan(&self.lost)?;
         let recovery = if plan.list.is_none() && plan.replicas.is_empty() && !plan.closed {
+            anstream::eprintln!("every pipeline has a leader, so nothing was changed");
             Default::default()
         } else {
             anstream::eprint!("{}", describe(&plan));
             confirm(QUESTION, self.yes)?;
-            client.recover_cluster_without(&plan.lost)?
+            let recovery = client.recover_cluster_without(&plan.lost)?;
+            if recovery.list.is_none() && recovery.pipelines.is_empty() {
+                anstream::eprintln!("the survivors have elected leaders after all, so nothing was dropped");
+            }
+            recovery
         };
-        if recovery.list.is_none() && recovery.pipelines.is_empty() {
-            anstream::eprintln!("every pipeline has a leader, so nothing was changed");
-        }
         show(shared.output, &json!(recovery.pipelines), &["name", "node", "next"])
     }
 }

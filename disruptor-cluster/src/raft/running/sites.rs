@@ -15,7 +15,28 @@ use crate::raft::formats::types::Key;
 /// This file exists while the list names a remote standby. A starting node can't read the list yet.
 const TWO_SITES: &str = "two-sites";
 
+/// One of these files says at which site the directory was used.
+const SITE_FILES: [&str; 2] = ["first-site", "second-site"];
+
 impl Node {
+    /// Fails if the flag has changed since the last start. A forgotten flag would give a remote standby a vote.
+    pub(super) fn check_site(&self) -> io::Result<()> {
+        let settings = &self.endpoint.settings;
+        let file_of = |is_second: bool| settings.directory.join(SITE_FILES[usize::from(is_second)]);
+        let other = file_of(!settings.second_site);
+        if other.try_exists()? {
+            let (site, fix) = if settings.second_site { ("first", "without") } else { ("second", "with") };
+            return Err(io::Error::other(format!(
+                "this data directory belongs to the {site} site, so start the server {fix} `--second-site`; to \
+                 change its site, then run `disruptor cluster leave` against it, stop it, and remove {}",
+                other.display()
+            )));
+        }
+        // A full disk must not prevent the start, and the next one tries again.
+        drop(fs::File::create(file_of(settings.second_site)));
+        Ok(())
+    }
+
     /// Whether the voters are at another site than this node.
     pub(crate) fn is_remote_standby(&self) -> bool {
         let settings = &self.endpoint.settings;

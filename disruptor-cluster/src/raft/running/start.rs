@@ -59,6 +59,7 @@ impl Node {
         runtime: Handle,
     ) -> io::Result<(Arc<Self>, Replication)> {
         let node = Arc::new(Self::open(settings, world, runtime, config())?);
+        node.check_site()?;
         let responding = Arc::clone(&node);
         node.endpoint.start(move |incoming| respond(Arc::clone(&responding), incoming));
         let endpoint = Arc::clone(&node.endpoint);

@@ -26,7 +26,7 @@ use crate::stages::check_together;
 const VOTERS_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OBJECTION_TIMEOUT: Duration = Duration::from_secs(1);
-const HOLDING_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const HOLDING_TIMEOUT: Duration = Duration::from_secs(3);
 const OBEY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a server stores under a pipeline's name.

@@ -252,6 +252,9 @@ impl ListClient {
                     self.replicas
                         .move_aside(name, "the cluster lists a different pipeline under this name")?;
                 }
+                Step::Import(own) if list.get(name).is_none() && self.is_left_at_own_site(name, own.id) => {
+                    self.replicas.move_aside(name, "the other site has taken over without this pipeline")?;
+                }
                 Step::Import(own) => {
                     if self.raft.put_listing(name, &Listing { is_imported: true, ..own }, &list)? {
                         log(format_args!("pipeline `{name}`: imported it into the pipeline list"));

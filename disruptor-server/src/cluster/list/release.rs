@@ -3,7 +3,9 @@
 use disruptor_cluster::Listing;
 
 use super::ListClient;
+use super::edits::{HOLDING_TIMEOUT, Holding};
 use crate::cluster::record::has_own_files;
+use crate::cluster::requests::Request;
 use crate::pipelines::Result;
 
 /// A pipeline keeps this many voters before a remote standby gives up its vote.
@@ -48,6 +50,17 @@ impl ListClient {
             }
         }
         Ok(())
+    }
+
+    /// Whether this server is a remote standby, and no voter shows a replica with this id. Such a pipeline
+    /// would never get a leader.
+    pub(super) fn is_left_at_own_site(&self, name: &str, id: u64) -> bool {
+        let has_replica = |voter: &String| {
+            let holding = Request::Holding(name).ask(&self.raft, voter, HOLDING_TIMEOUT);
+            matches!(holding, Ok(Holding::Replica(theirs)) if theirs == id)
+        };
+        self.raft.is_remote_standby()
+            && self.raft.list_details().is_some_and(|list| !list.voters.iter().any(has_replica))
     }
 
     /// Keeps the list's record of whether this server is a remote standby true, and this server's of the sites.

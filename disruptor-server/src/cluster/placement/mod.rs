@@ -14,7 +14,7 @@ use disruptor_cluster::replication::Role;
 use disruptor_cluster::{List, Listing};
 use serde::Deserialize;
 
-use super::elsewhere::Reports;
+use super::elsewhere::{NO_SERVER, Reports};
 use super::leaders::{Leadership, Movable, plan as plan_leaders};
 use super::requests::Request;
 use super::{Cluster, INTERVAL, Raft};
@@ -90,6 +90,20 @@ impl Plan {
         Some(leader.voters.iter().cloned().collect())
     }
 
+    /// Returns the responding servers that vote for a pipeline, or have a replica, except remote standbys. The
+    /// votes alone are unknown while an old server hands its leadership over.
+    fn holders(&self, name: &str) -> Servers {
+        let voters = self.voters(name).unwrap_or_default();
+        let has_replica = |server: &String| {
+            self.reports[server].contains_key(name) && !self.list.remote_standbys().contains(server)
+        };
+        self.reports
+            .keys()
+            .filter(|server| voters.contains(*server) || has_replica(server))
+            .cloned()
+            .collect()
+    }
+
     fn moves(&self) -> Vec<Move> {
         let names = |servers: Servers| Vec::from_iter(servers);
         let replicas = self.replicas.iter().map(|(name, now, goal)| {
@@ -98,7 +112,7 @@ impl Plan {
             build!(Move {
                 pipeline: name.clone(),
                 kind: MoveKind::Replica,
-                from: names(now - goal),
+                from: names(&(now | &self.holders(name)) - goal),
                 to: names(goal - &self.voters(name).unwrap_or_else(|| now.clone())),
                 lag: lags.map(|it| it.status.lag).max().filter(|_| has_begun),
             })
@@ -142,9 +156,14 @@ impl Cluster {
             return Err(wrong(format!("the cluster has no voter `{}`", unknown.escape_debug()), help));
         }
         let eligible = &voters - &Servers::from_iter(without.iter().cloned());
-        if let Some(silent) = eligible.iter().find(|server| !reports.contains_key(*server)) {
-            let help = format!("start it, or move its replicas away with `--without {silent}`");
+        // A silent voter can't give up its votes.
+        if let Some(silent) = voters.iter().find(|server| !reports.contains_key(*server)) {
+            let help = format!("start it, or if it is lost, run `disruptor cluster remove {silent}`");
             return Err(wrong(format!("`{silent}` doesn't respond"), help));
+        }
+        if let Some(name) = all.keys().find(|name| self.elsewhere.is_lost(name)) {
+            let help = "start one, or run `disruptor cluster recover`".to_owned();
+            return Err(wrong(format!("`{name}` can't move, because {NO_SERVER}"), help));
         }
         if let Some((name, it)) =
             all.iter().find(|(_, it)| !without.is_empty() && it.replicas > eligible.len())
@@ -155,12 +174,8 @@ impl Cluster {
         }
         let mut plan = Plan { list, reports, replicas: Vec::new(), leaders: Vec::new() };
         for (name, Placed { servers: goal, .. }) in plan::spread(&all, &eligible) {
-            // A move isn't complete while an old server still votes.
             let now = &all[&name].servers;
-            let has_old_voter = plan.voters(&name).is_some_and(|voters| {
-                voters.iter().any(|it| !goal.contains(it) && plan.reports.contains_key(it))
-            });
-            if *now != goal || has_old_voter {
+            if *now != goal || !plan.holders(&name).is_subset(&goal) {
                 plan.replicas.push((name, now.clone(), goal));
             }
         }
@@ -201,16 +216,21 @@ impl Cluster {
         Ok(true)
     }
 
-    /// Returns the pipelines that aren't on as many running servers as their definitions ask for.
-    pub(super) fn misplaced(&self) -> Vec<String> {
-        let voters = voters(&self.raft);
+    /// Says what to do if a pipeline isn't on as many servers as its definition asks for.
+    pub(super) fn misplacement(&self) -> Option<&'static str> {
+        let voters = Some(voters(&self.raft)).filter(|it| !it.is_empty())?;
         let is_misplaced =
             |it: &Placed| !it.servers.is_subset(&voters) || it.servers.len() != it.replicas.min(voters.len());
         let all = placed(&self.elsewhere.list(), &voters);
-        all.into_iter()
-            .filter(|(_, it)| !voters.is_empty() && is_misplaced(it))
-            .map(|(name, _)| name)
-            .collect()
+        if all.values().any(is_misplaced) {
+            return Some(
+                "some pipelines aren't on as many servers as their `replicas` say; run `disruptor cluster rebalance`",
+            );
+        }
+        let lacks_servers = all.values().any(|it| it.replicas > voters.len());
+        lacks_servers.then_some(
+            "some pipelines have more `replicas` than the cluster has voters; add servers, or lower it",
+        )
     }
 
     /// Fails if a pipeline would lose one of its replicas, although another server could take that.
