@@ -76,6 +76,8 @@ pub(super) fn servers_after_change(listed: &Listing, replicas: Option<u32>) -> S
 struct Plan {
     list: std::sync::Arc<List>,
     reports: Reports,
+    /// The list's voters.
+    servers: Servers,
     /// Each pipeline with its servers, and those that it should have.
     replicas: Vec<(String, Servers, Servers)>,
     /// Each pipeline with its leader, and the one that it should have.
@@ -94,9 +96,8 @@ impl Plan {
     /// votes alone are unknown while an old server hands its leadership over.
     fn holders(&self, name: &str) -> Servers {
         let voters = self.voters(name).unwrap_or_default();
-        let has_replica = |server: &String| {
-            self.reports[server].contains_key(name) && !self.list.remote_standbys().contains(server)
-        };
+        let has_replica =
+            |server: &String| self.reports[server].contains_key(name) && self.servers.contains(server);
         self.reports
             .keys()
             .filter(|server| voters.contains(*server) || has_replica(server))
@@ -172,7 +173,7 @@ impl Cluster {
                 format!("`{name}` needs {} servers, but only {} would remain", it.replicas, eligible.len());
             return Err(wrong(text, "add a server first, or lower its `replicas`".to_owned()));
         }
-        let mut plan = Plan { list, reports, replicas: Vec::new(), leaders: Vec::new() };
+        let mut plan = Plan { list, reports, servers: voters, replicas: Vec::new(), leaders: Vec::new() };
         for (name, Placed { servers: goal, .. }) in plan::spread(&all, &eligible) {
             let now = &all[&name].servers;
             if *now != goal || !plan.holders(&name).is_subset(&goal) {
