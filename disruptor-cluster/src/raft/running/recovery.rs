@@ -388,6 +388,10 @@ impl<'a> Recovery<'a> {
         }
         let own = self.node.replica(key)?;
         let best = self.choose(key, &all).await?.expect("this replica is one");
+        let would_move_site = *key == Key::LIST
+            && best.replica != own.id
+            && !self.node.endpoint.is_at_own_site(best.member.disk)
+            && !self.node.is_remote_standby();
         if best.replica == own.id {
             own.resolve(self.node).await?;
         } else {
@@ -402,7 +406,35 @@ impl<'a> Recovery<'a> {
                  its alerts, and repeat this"
             )));
         }
+        if would_move_site {
+            drop(own);
+            self.take_list_back(replaced).await?;
+        }
         Ok(Some(Recovered { name: key.name.clone(), node, next: best.end }))
+    }
+
+    /// The voters are at the site of the list's leader. So if a remote standby had the best list, this node
+    /// copies that, and begins a further history. `replaced` is the generation before the recovery.
+    async fn take_list_back(&self, replaced: Option<u64>) -> io::Result<()> {
+        let own = |all: &[Standing]| all.iter().find(|it| it.member.name == *self.own_name).cloned();
+        let has_copied = |all: &[Standing]| {
+            let leader = all.iter().find(|it| it.is_leader && it.generation() > replaced);
+            own(all)
+                .zip(leader)
+                .is_some_and(|(own, leader)| own.history == leader.history && own.end >= leader.end)
+        };
+        let leads = |all: &[Standing]| is_led(all) && own(all).is_some_and(|it| it.is_leader);
+        let deadline = Instant::now() + 2 * LEADING_TIMEOUT;
+        if has_copied(&self.survey_until(&Key::LIST, deadline, has_copied).await?) {
+            self.node.replica(&Key::LIST)?.resolve(self.node).await?;
+            if leads(&self.survey_until(&Key::LIST, deadline, leads).await?) {
+                return Ok(());
+            }
+        }
+        Err(io::Error::other(
+            "a remote standby had the best list of pipelines, and this server can't take that over, so the other \
+             site votes now; see `disruptor cluster members`",
+        ))
     }
 
     async fn plan(&self) -> io::Result<RecoveryPlan> {
