@@ -17,6 +17,9 @@ const ACCOUNTS: u64 = 6_000;
 const IN_FLIGHT: usize = 1_024;
 const WARM_UP: Duration = Duration::from_secs(1);
 
+/// After this many calls, a Raft log reuses its files. Until then it fills new ones with zeroes first.
+const WARM_UP_CALLS: f64 = 1e6;
+
 /// Returns each partition with its accounts.
 fn partitions(cluster: &Cluster) -> Vec<(Service, Vec<u64>)> {
     let bank = cluster.client.service("bank");
@@ -63,7 +66,10 @@ fn work(servers: usize, count: u32, time: Duration) -> [f64; 4] {
     if count == 0 {
         partitions[0].0 = at_leader(&cluster);
     }
-    load(&partitions, WARM_UP);
+    let mut calls = 0.0;
+    while calls < WARM_UP_CALLS * partitions.len() as f64 {
+        calls += load(&partitions, WARM_UP);
+    }
     let before = cluster.usage();
     let calls = load(&partitions, time);
     let after = cluster.usage();
