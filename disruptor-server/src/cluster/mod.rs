@@ -108,13 +108,15 @@ impl Cluster {
     }
 
     fn own_reports(&self) -> BTreeMap<String, Report> {
-        let report = |(name, status): (String, _)| {
+        let report = |name: String| {
+            // A replica that is leaving its group has no status, but may still vote.
+            let status = self.replicas.status(&name).unwrap_or_default();
             let voters = self.replicas.details(&name).map(|it| it.voters).unwrap_or_default();
             let is_movable = self.leaders.may_balance() && !self.replicas.is_promoted(&name);
             let lag_time = self.replicas.lag_time(&name);
             (name, Report { status, voters, lag_time, is_movable })
         };
-        self.replicas.statuses().into_iter().map(report).collect()
+        self.replicas.names().into_iter().map(report).collect()
     }
 
     /// Returns the status of the pipelines that only other servers have, unless their holders don't report it.

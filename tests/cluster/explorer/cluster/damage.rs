@@ -357,7 +357,10 @@ impl Cluster {
     pub(super) async fn copy(&self, from: &Server, to: &Server) -> Result<(), Skipped> {
         self.check_impair(to)?;
         self.hold_and_stop(&[from]).await;
-        let image = from.image().without_times();
+        let mut image = from.image().without_times();
+        // A server refuses a directory from the other site, and names the file to remove.
+        let other_site = if to.is_at_second_site.get() { "first" } else { "second" };
+        image.remove_file(&format!("cluster.raft/{other_site}-site"));
         from.is_held.set(false);
         if from == to && to.defect.borrow().is_some() {
             return Err("the copy would be as damaged as the original");

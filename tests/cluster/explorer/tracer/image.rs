@@ -52,6 +52,10 @@ impl Image {
         self
     }
 
+    pub(crate) fn remove_file(&mut self, path: &str) {
+        self.entries.remove(Path::new(path));
+    }
+
     /// Replaces a directory with the image, durably.
     pub(crate) fn put(&self, host: &Host, directory: &str) -> io::Result<()> {
         let root = host.path(directory);
