@@ -232,7 +232,13 @@ impl Drop for Server {
     fn drop(&mut self) {
         if let Some(running) = self.running.take() {
             // This drops the server's runtime, and tokio panics if that happens inside another runtime.
-            outside_runtime(|| drop(running));
+            outside_runtime(|| {
+                // The cluster's threads keep it alive, so it would go on voting and leading.
+                if let Some(cluster) = &running.app.cluster {
+                    cluster.stop(Duration::ZERO);
+                }
+                drop(running);
+            });
         }
     }
 }

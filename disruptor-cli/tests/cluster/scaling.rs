@@ -1,6 +1,7 @@
 //! Partitions, placement and the second site, with servers in this process that run a bank.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::TcpStream;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -335,10 +336,14 @@ fn a_server_keeps_its_site_and_what_never_crossed_the_link_is_moved_aside() {
         let stale = ["service", "query", "bank", "--name", "total", "null", "--stale"];
         cluster.run(3, &stale);
         cluster.run(3, &["check"]);
-        cluster.stop(3);
+        drop(cluster.running.remove(&3));
+        until("a dropped server stops", || TcpStream::connect(("127.0.0.1", cluster.ports[3])).is_err());
         cluster.run(0, &["pipeline", "create", "late"]);
         until("the first site has it", || (0..3).all(|node| cluster.has(node, "late")));
         (0..3).for_each(|node| cluster.stop(node));
+        until("they have stopped", || {
+            (0..3).all(|node| TcpStream::connect(("127.0.0.1", cluster.ports[node])).is_err())
+        });
 
         for (node, second_site, fix) in [(3, 6, "with `--second-site`"), (0, 0, "without `--second-site`")] {
             cluster.second_site = second_site;
