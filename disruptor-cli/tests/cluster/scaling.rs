@@ -1,7 +1,7 @@
 //! Partitions, placement and the second site, with servers in this process that run a bank.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::TcpStream;
+use std::net::{TcpListener, UdpSocket};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -125,6 +125,13 @@ impl Cluster {
 
     fn stop(&mut self, node: usize) {
         drop(self.running.remove(&node).expect("it runs").stop(Duration::from_secs(1)));
+        self.wait_for_port(node);
+    }
+
+    /// A server's threads release its port a moment after it has stopped.
+    fn wait_for_port(&self, node: usize) {
+        let address = ("127.0.0.1", self.ports[node]);
+        until("the port is free", || TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok());
     }
 
     fn client(&self, node: usize) -> Client {
@@ -337,13 +344,10 @@ fn a_server_keeps_its_site_and_what_never_crossed_the_link_is_moved_aside() {
         cluster.run(3, &stale);
         cluster.run(3, &["check"]);
         drop(cluster.running.remove(&3));
-        until("a dropped server stops", || TcpStream::connect(("127.0.0.1", cluster.ports[3])).is_err());
+        cluster.wait_for_port(3);
         cluster.run(0, &["pipeline", "create", "late"]);
         until("the first site has it", || (0..3).all(|node| cluster.has(node, "late")));
         (0..3).for_each(|node| cluster.stop(node));
-        until("they have stopped", || {
-            (0..3).all(|node| TcpStream::connect(("127.0.0.1", cluster.ports[node])).is_err())
-        });
 
         for (node, second_site, fix) in [(3, 6, "with `--second-site`"), (0, 0, "without `--second-site`")] {
             cluster.second_site = second_site;
