@@ -35,7 +35,7 @@ pub(super) fn connect(leader: SocketAddr, key: &SigningKey) -> Outcome<Halves> {
     let mut last_id = 0;
     let send = move |count: usize| {
         calls.resize(count * CALL_BYTES, 0);
-        for call in calls.chunks_exact_mut(CALL_BYTES) {
+        for call in calls.as_chunks_mut::<CALL_BYTES>().0 {
             last_id += 1;
             call[REQUEST_HEADER_LEN..].copy_from_slice(&1_u64.to_le_bytes());
             seal_request(call, RequestId(last_id), size_of::<u64>())?;
