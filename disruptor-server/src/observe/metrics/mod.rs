@@ -256,7 +256,7 @@ impl Scrape {
         }));
         if !partitions.is_empty() {
             let help = "Always 1. The labels name the service of which the pipeline is a partition";
-            write_metric(out, "disruptor_service_partition_info", help, partitions)?;
+            write_metric(out, "service_partition_info", help, partitions)?;
         }
         self.encode_channels(out)?;
         self.encode_phases(out)
