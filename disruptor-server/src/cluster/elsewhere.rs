@@ -110,7 +110,7 @@ impl Elsewhere {
     }
 
     /// Whether only other servers have this pipeline, and none of them is connected.
-    pub(super) fn is_lost(&self, name: &str) -> bool {
+    pub(crate) fn is_lost(&self, name: &str) -> bool {
         self.has(name) && self.holder(name).is_none()
     }
 

@@ -8,7 +8,6 @@ use std::time::{Duration, SystemTime};
 use disruptor_api::{Alert, AlertKind, AlertLevel, AlertOverrides, build};
 
 use super::Cluster;
-use super::elsewhere::NO_SERVER;
 use super::requests::Request;
 use crate::services::outputs_name;
 
@@ -22,17 +21,6 @@ impl Cluster {
     /// leader that doesn't respond causes an alert of its own.
     pub(crate) fn add_leaders_alerts(&self, alerts: &mut Vec<Alert>, overrides: &AlertOverrides) {
         let own_alerts = alerts.clone();
-        for name in self.elsewhere.names().into_iter().filter(|name| self.elsewhere.is_lost(name)) {
-            alerts.push(build!(Alert {
-                level: AlertLevel::Critical,
-                kind: AlertKind::Replication,
-                pipeline: Some(name),
-                text: format!("The pipeline accepts no events: {NO_SERVER}"),
-                help: "Start its servers. If they are lost for good, run `disruptor cluster recover`."
-                    .to_owned(),
-                since: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
-            }));
-        }
         let thresholds = serde_json::to_string(overrides).expect("it has only numbers");
         for (leader, pipelines) in self.pipelines_by_other_leader() {
             match Request::Alerts(&thresholds).ask::<String>(&self.raft, &leader, TIMEOUT) {

@@ -35,7 +35,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use disruptor_api::{PipelineState, PipelineStatus, Problem, build};
+use disruptor_api::{PipelineStatus, Problem};
 use disruptor_cluster::membership::Membership;
 use disruptor_cluster::{Cluster as Raft, Error, Turn};
 use disruptor_engine::Sequence;
@@ -45,6 +45,7 @@ pub(crate) use service::export_groups;
 
 use crate::pipelines::Pipelines;
 use crate::settings::ClusterSettings;
+use crate::status::{closed_status, mark_unavailable};
 use elsewhere::{Elsewhere, Report};
 use leaders::Leaders;
 use list::ListClient;
@@ -130,9 +131,8 @@ impl Cluster {
         let mut all = BTreeMap::new();
         for (holder, names) in by_holder {
             for name in &names {
-                let problem = Some(elsewhere::NO_SERVER.to_owned());
-                let lost =
-                    build!(PipelineStatus { name: name.clone(), state: PipelineState::Unavailable, problem });
+                let mut lost = closed_status(name.clone());
+                mark_unavailable(&mut lost, elsewhere::NO_SERVER.to_owned());
                 all.insert(name.clone(), holder.is_none().then_some(lost));
             }
             let request = requests::Request::Statuses(names);

@@ -90,6 +90,7 @@ struct ObservedLetters {
 #[derive(Default)]
 struct ObservedCluster {
     standbys: BTreeSet<String>,
+    lost: Vec<String>,
     warnings: Vec<(Option<String>, String)>,
     moved_aside: Vec<(String, PathBuf)>,
     down: Vec<(String, SystemTime)>,
@@ -238,6 +239,7 @@ impl Observer {
             configuration,
             has_failed_reload: *lock(&self.has_failed_reload),
             standbys: cluster.standbys,
+            lost: cluster.lost,
             warnings: cluster.warnings,
             moved_aside: cluster.moved_aside,
             down: cluster.down,
@@ -317,6 +319,7 @@ fn observe_cluster(cluster: &Cluster) -> ObservedCluster {
         warnings: cluster.warnings().into_iter().map(|text| (None, text)).collect(),
         moved_aside: cluster.moved_aside(),
         standbys: BTreeSet::new(),
+        lost: cluster.elsewhere.names().into_iter().filter(|name| cluster.elsewhere.is_lost(name)).collect(),
     };
     for (name, status) in cluster.replicas.statuses() {
         if let Some(text) = cluster.replicas.details(&name).and_then(|details| details.warning) {

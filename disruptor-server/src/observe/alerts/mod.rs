@@ -47,6 +47,8 @@ pub(super) struct Observed {
     pub(super) has_failed_reload: bool,
     /// The pipelines that another server leads. The leader runs their stages and raises the stages' alerts.
     pub(super) standbys: BTreeSet<String>,
+    /// The pipelines that only other servers have, none of which responds.
+    pub(super) lost: Vec<String>,
     /// Problems that don't prevent publishing. Each problem comes with its pipeline, or with `None` if it
     /// concerns the cluster.
     pub(super) warnings: Vec<(Option<String>, String)>,
@@ -321,6 +323,7 @@ fn find_in_server(observed: &Observed, found: &mut Vec<Finding>) {
     found.extend(observed.configuration.iter().map(|(name, it)| rules::configuration(it).of(name)));
     found.extend(observed.has_failed_reload.then(rules::failed_reload));
     found.extend(rules::servers_down(&observed.down));
+    found.extend(observed.lost.iter().map(|name| rules::lost().of(name)));
     // An outage under the name `CLUSTER` affects all replicated pipelines, and is reported below as critical.
     // The warning that a part of the cluster is unreachable would then add nothing.
     let has_cluster_outage = observed.outages.0.contains_key(CLUSTER);

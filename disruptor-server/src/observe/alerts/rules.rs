@@ -62,6 +62,13 @@ pub(super) fn memory(purpose: Use) -> Finding {
     Finding::new(Warning, AlertKind::Memory, text, help).with_key(purpose.name())
 }
 
+/// Reports a pipeline that this server has no replica of, and can't forward requests for.
+pub(super) fn lost() -> Finding {
+    let text = "The pipeline accepts no events: none of its servers responds".to_owned();
+    let help = "Start its servers. If they are lost for good, run `disruptor cluster recover`.";
+    Finding::new(Critical, AlertKind::Replication, text, help)
+}
+
 /// Reports why the pipeline `name` takes no events. Returns `None` for the outage of a service.
 pub(super) fn outage(name: &str, Outage { cause, reason }: &Outage) -> Option<Finding> {
     let critical =
