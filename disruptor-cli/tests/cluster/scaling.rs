@@ -89,6 +89,12 @@ fn client_of(server: &Server) -> Client {
     Client::new(server.address().to_string()).expect("an address")
 }
 
+/// Adds up the samples of a metric that have this label.
+fn sum_of(metrics: &str, name: &str, label: &str) -> f64 {
+    let samples = metrics.lines().filter(|it| it.starts_with(name) && it.contains(label));
+    samples.filter_map(|it| it.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+}
+
 /// The servers `n0` to `n2` found the cluster. Those from `second_site` on are at the second site.
 struct Cluster {
     /// These stop before their directories are removed.
@@ -181,6 +187,8 @@ fn a_service_with_partitions_is_one_service_on_one_server() {
         assert_eq!(bank.skip(0).expect_err("it names no partition").code(), Some(Code::Partitioned));
         let table = run(&server, &["--token", secret, "service", "snapshot", "bank"]).expect("taken");
         assert_eq!(table.matches("live").count(), 4, "{table}");
+        let metrics = client.metrics().expect("metrics");
+        assert!(sum_of(&metrics, "disruptor_service_partition_info", "service=\"bank\"") >= 4.0, "{metrics}");
         let refusal = run(&server, &["--token", secret, "service", "restart", "bank"]).expect_err("all run");
         assert!(refusal.contains("no partition has failed"), "{refusal}");
         server.stop(Duration::from_secs(5)).expect("stopped");
@@ -315,7 +323,16 @@ fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
             run(&cluster.running[&3], &["cluster", "promote", "bank-0"]).expect_err("it has no vote");
         assert!(refusal.contains("remote standby"), "{refusal}");
 
+        let lag = |client: Client| {
+            sum_of(&client.metrics().expect("metrics"), "disruptor_replication_lag_seconds", "\"bank-0\"")
+        };
+        assert!(lag(cluster.client(3)) < 30.0);
+
         (0..3).for_each(|node| cluster.stop(node));
+        until("the lag is measured", || lag(cluster.client(3)) >= 30.0);
+        until("the lag is reported", || {
+            cluster.run(3, &["alerts"]).contains("`n3` is more than 30 s behind")
+        });
         assert!(cluster.run(3, &stale).contains("-10"));
         cluster.run(3, &["cluster", "recover", "--lost", "n0,n1,n2", "--yes"]);
         until("the second site votes", || cluster.voters(4).values().all(|it| *it == ["n3", "n4"]));
@@ -339,7 +356,12 @@ fn a_server_keeps_its_site_and_what_never_crossed_the_link_is_moved_aside() {
     within("a server keeps its site", || {
         let mut cluster = Cluster::new(3);
         wait_for_payments(&cluster.client(0), 0);
+        let file = cluster.scratch.path().join("early.json");
+        fs::write(&file, r#"{"name": "early", "consistency": "async"}"#).expect("written");
+        cluster.run(0, &["pipeline", "create", "--file", file.to_str().expect("UTF-8")]);
+        until("a standby is missed", || cluster.run(1, &["alerts"]).contains("has no remote standby"));
         cluster.start(3);
+        until("it has joined", || !cluster.run(1, &["alerts"]).contains("has no remote standby"));
         let stale = ["service", "query", "bank", "--name", "total", "null", "--stale"];
         cluster.run(3, &stale);
         cluster.run(3, &["check"]);
@@ -379,6 +401,8 @@ fn a_pipeline_whose_servers_are_all_lost_is_shown_as_unavailable() {
         });
         let alerts = cluster.run(6, &["alerts"]);
         assert!(alerts.lines().any(|it| it.starts_with("critical") && it.contains("bank-1")), "{alerts}");
+        let metrics = cluster.client(6).metrics().expect("metrics");
+        assert!(sum_of(&metrics, "disruptor_alerts{", "level=\"critical\"") >= 2.0, "{metrics}");
         let rebalance = |without: &[String]| cluster.client(6).rebalance(without).expect_err("refused");
         let refusal = format!("{:?}", rebalance(&["n0".to_owned()]));
         assert!(refusal.contains("cluster remove n0"), "{refusal}");
