@@ -233,7 +233,7 @@ impl Drop for Server {
         if let Some(running) = self.running.take() {
             // This drops the server's runtime, and tokio panics if that happens inside another runtime.
             outside_runtime(|| {
-                // The cluster's threads keep it alive, so it would go on voting and leading.
+                // The cluster's threads keep it alive, so it would continue to vote and lead.
                 if let Some(cluster) = &running.app.cluster {
                     cluster.stop(Duration::ZERO);
                 }

@@ -197,7 +197,7 @@ impl Ids<'_> {
 pub(super) struct Feed {
     inlet: Inlet,
     max_batch_events: usize,
-    /// Whether the input goes on after an invalid event.
+    /// Whether the input continues after an invalid event.
     pub(super) skips_errors: bool,
     /// The sequence after the last event that this feed published.
     next_sequence: Sequence,

@@ -1,8 +1,9 @@
 //! Makes this server's replicas obey the cluster's list of pipelines.
 //!
 //! The list flows to the disks. Only a list that was founded after a replica can lack that replica's pipeline,
-//! and then it is imported, once. `step` has the rule, `edits` the requests that change the list, and `confirm`
-//! the point in a pipeline's own log at which a definition takes effect.
+//! and then it is imported, once; a remote standby moves it aside instead. `step` has the rule, `edits` the
+//! requests that change the list, and `confirm` the point in a pipeline's own log at which a definition takes
+//! effect.
 
 mod confirm;
 mod edits;
