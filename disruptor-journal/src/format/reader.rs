@@ -13,7 +13,7 @@ use crate::storage::{self, BLOCK, Entry, to_block};
 const READ_BYTES: usize = 1 << 20;
 
 /// The size of one read in bytes when following a live journal, where little new data is expected.
-const LIVE_READ_BYTES: usize = 32 << 10;
+const FIRST_READ_BYTES: usize = 32 << 10;
 
 /// What was found at an offset of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,8 @@ impl SegmentReader {
             base: 0,
             begins: 0,
             filled: 0,
-            piece: READ_BYTES,
+            // Opening a journal looks at the first frame of each segment, and keeps all their readers.
+            piece: FIRST_READ_BYTES,
             directly: false,
             skips_bad_blocks: false,
             has_bad_block: false,
@@ -129,7 +130,7 @@ impl SegmentReader {
     /// reads.
     pub(crate) fn forget_from(&mut self, at: u64) {
         self.filled = self.filled.min(at.saturating_sub(self.begins) as usize);
-        self.piece = LIVE_READ_BYTES;
+        self.piece = FIRST_READ_BYTES;
     }
 
     /// The size of the buffer in bytes.
@@ -139,7 +140,7 @@ impl SegmentReader {
 
     /// Frees the buffer, and switches to small reads.
     pub(crate) fn release_memory(&mut self) {
-        (self.buffer, self.filled, self.piece) = (Vec::new(), 0, LIVE_READ_BYTES);
+        (self.buffer, self.filled, self.piece) = (Vec::new(), 0, FIRST_READ_BYTES);
     }
 
     /// False if the file has been recycled since it was opened. A failed read is no evidence of that.
@@ -197,7 +198,7 @@ impl SegmentReader {
     /// [`Error::Io`]
     pub(crate) fn has_zeroes(&mut self, at: u64, length: u64) -> Result<bool, Error> {
         let length = length.min(self.head.size - at) as usize;
-        Ok(length == 0 || self.bytes(at, length)?.iter().all(|byte| *byte == 0))
+        Ok(length == 0 || is_zero(self.bytes(at, length)?))
     }
 
     /// Searches for an intact frame that satisfies `is_it`, starting at an offset. Also returns the offset
@@ -215,7 +216,7 @@ impl SegmentReader {
         while at < self.head.size {
             let length = (self.head.size - at).min(64 << 10) as usize;
             let piece = self.bytes(at, length)?;
-            if piece.iter().all(|byte| *byte == 0) {
+            if is_zero(piece) {
                 at += length as u64;
                 continue;
             }
@@ -289,4 +290,9 @@ impl SegmentReader {
 fn is_passing(error: &std::io::Error) -> bool {
     use std::io::ErrorKind::{OutOfMemory, StaleNetworkFileHandle, TimedOut};
     matches!(error.kind(), OutOfMemory | StaleNetworkFileHandle | TimedOut)
+}
+
+/// This never stops early, so that the compiler uses vector instructions.
+fn is_zero(bytes: &[u8]) -> bool {
+    bytes.iter().fold(0, |bits, byte| bits | byte) == 0
 }
