@@ -138,7 +138,7 @@ pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64);
 /// [`Error::Damaged`] if a crash can't explain the state of the journal's tail. In that case no file is
 /// changed. [`Error::Io`] and others.
 pub(crate) fn survey_to_write(directory: &Directory, check: Check) -> Result<Survey, Error> {
-    survey(directory, check, &mut |_| {}, Settle::Write)?.whole()
+    survey(directory, check, &mut |_| {}, Settle::Write, Sequence::MAX)?.whole()
 }
 
 impl Survey {
@@ -246,14 +246,26 @@ pub(crate) fn survey_up_to_damage(
     check: Check,
     progress: Progress<'_>,
 ) -> Result<Survey, Error> {
-    survey(directory, check, progress, Settle::Read)
+    survey(directory, check, progress, Settle::Read, Sequence::MAX)
 }
 
+/// Whether the tail of a journal is intact up to `end`. Nothing is searched after that, which would read the
+/// unused part of the segments.
+///
+/// # Errors
+/// [`Error`]
+pub(crate) fn reaches(directory: &Directory, end: Sequence) -> Result<bool, Error> {
+    let survey = survey(directory, Check::Tail, &mut |_| {}, Settle::Read, end)?;
+    Ok(survey.damage.is_none() && survey.chain.next() >= end)
+}
+
+/// What follows a chain that reaches `known_end` isn't looked at.
 fn survey(
     directory: &Directory,
     check: Check,
     progress: Progress<'_>,
     settle: Settle,
+    known_end: Sequence,
 ) -> Result<Survey, Error> {
     // A writer may be running, so this comes before the segments that it vouches for.
     let recorded = progress::Record::find(directory);
@@ -272,7 +284,9 @@ fn survey(
     walk.follow(&mut readers, progress)?;
     let behind = |readers: &mut [(SegmentReader, Stand)], walk: &Walk| {
         let last = walk.segments.len() - 1;
-        if check == Check::Tail && walk.chain.is_closed && is_unused_after(&mut readers[last..], walk.at)? {
+        if walk.chain.next() >= known_end
+            || check == Check::Tail && walk.chain.is_closed && is_unused_after(&mut readers[last..], walk.at)?
+        {
             return Ok(None);
         }
         end(readers, last, walk.at, &walk.chain)

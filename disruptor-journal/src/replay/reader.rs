@@ -38,6 +38,14 @@ impl Reader {
         Ok(Self { directory, survey })
     }
 
+    /// Whether a journal that is known to have been written up to `end` passes [`Check::Tail`] that far. This
+    /// is much cheaper than opening it, but a write in progress may make it return false.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reaches(directory: &Path, end: Sequence) -> bool {
+        Directory::open(directory).and_then(|it| recover::reaches(&it, end)).unwrap_or(false)
+    }
+
     /// Opens a journal that may be damaged. The reader sees everything before the damage.
     ///
     /// # Errors

@@ -182,6 +182,9 @@ fn remove_cut_files(directory: &Path) {
 ///
 /// If the log is open, its retention may remove a file during this check. That is reported as damage too.
 pub(crate) fn find_damage(directory: &Path, end: Sequence) -> io::Result<Option<String>> {
+    if Reader::reaches(directory, end) {
+        return Ok(None);
+    }
     match Reader::open_checked(directory, Check::Tail) {
         Ok(reader) if reader.next_sequence() >= end => Ok(None),
         Ok(_) => Ok(Some(format!("{} has lost its last records", directory.display()))),
