@@ -37,6 +37,7 @@ mod error;
 #[doc(hidden)]
 pub mod fields;
 pub mod files;
+mod give_way;
 mod group;
 #[doc(hidden)]
 pub mod health;

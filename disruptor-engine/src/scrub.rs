@@ -9,6 +9,7 @@ use disruptor_journal::{Follow, Tail};
 use disruptor_runtime::Sequence;
 
 use crate::dead::DeadLetters;
+use crate::give_way::give_way;
 use crate::replica::Batch;
 use crate::stream::StreamCore;
 use crate::{ConsumeError, Error, Stream, backup};
@@ -81,6 +82,7 @@ impl Scrubbed {
         self.checksum = crc32c::crc32c_append(checksum, event);
         self.bytes += event.len() as u64;
         self.events.end += 1;
+        give_way(self.events.end);
     }
 }
 

@@ -29,6 +29,7 @@ use super::queue::{FULL_BATCH_BYTES, Queue, Taken, Waiting};
 use super::write_ahead::Unwritten;
 use super::{State, StreamCore};
 use crate::envelope::Event;
+use crate::give_way::give_way;
 use crate::lock::lock;
 use crate::memory::{Reservation, Use};
 
@@ -381,6 +382,8 @@ impl Writer {
     fn append_committed(&mut self, batches: &[Arc<Batch>], end: Sequence) -> Result<(), String> {
         let Self { core, journal, index_trigger, .. } = self;
         let mut ids = core.begin_indexing_ids(journal.next_sequence())?;
+        // No publisher waits for this write, unless the journal falls behind.
+        let keeps_up = batches.iter().map(|batch| batch.size()).sum::<usize>() < 2 * FULL_BATCH_BYTES;
         for batch in batches {
             lock(&core.recent_times).add(batch);
             // If an earlier write of these batches has failed, the journal may already have some of their
@@ -393,6 +396,9 @@ impl Writer {
                 append_event(journal, event, batch.is_joined(sequence), is_last)
                     .map_err(|error| error.to_string())?;
                 index_trigger.add(event);
+                if keeps_up {
+                    give_way(sequence);
+                }
             }
         }
         Ok(())
