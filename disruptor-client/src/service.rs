@@ -121,6 +121,8 @@ impl Service {
     /// only while the connection has as many calls in flight as the server allows, or while a
     /// [binary](Self::binary) call waits for the service's types.
     ///
+    /// Behind 64 or more unanswered calls, a call may be held until your next wait, for at most 1 ms.
+    ///
     /// ```no_run
     /// let counter = disruptor_client::Client::new("127.0.0.1:8080")?.service("counter");
     /// let pending: Vec<_> = (0..100).map(|amount| counter.send::<i64>(&amount)).collect::<Result<_, _>>()?;

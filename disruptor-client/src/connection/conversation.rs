@@ -53,6 +53,9 @@ const MAX_BURST_TIME: Duration = Duration::from_micros(30);
 /// If no caller has read replies for this long, the thread reads the socket again.
 const MAX_UNREAD_TIME: Duration = Duration::from_millis(10);
 
+/// While a caller keeps the server busy, a call that it doesn't wait for is sent within this time.
+const NAP_TIME: Duration = Duration::from_millis(1);
+
 /// How long the client waits for a server. A slow network looks like a dead server, so each timeout doubles
 /// whenever an attempt has lasted that long, until a server proves that it works.
 pub(super) struct Patience {
@@ -220,7 +223,11 @@ impl<'a> Conversation<'a> {
     /// Waits for the socket or a caller.
     fn wait(&mut self, timeout: Duration) -> io::Result<WakeUp> {
         let Some(watcher) = &mut self.watcher else {
-            thread::park_timeout(timeout.min(MAX_UNREAD_TIME));
+            let mut state = self.connection.state();
+            state.loan.is_napping = state.table.keeps_server_busy();
+            let limit = if state.loan.is_napping { NAP_TIME } else { MAX_UNREAD_TIME };
+            drop(state);
+            thread::park_timeout(timeout.min(limit));
             return Ok(WakeUp { by_caller: self.connection.state().is_woken, ..WakeUp::default() });
         };
         // Callers that keep several messages in flight don't wait for each reply, and need the core
@@ -246,6 +253,7 @@ impl<'a> Conversation<'a> {
         }
 
         state.is_woken = false;
+        state.loan.is_napping = false;
         if state.is_done_with_link(now - clock.active_at >= IDLE_TIMEOUT) {
             state.end_link();
             return Ok(None);

@@ -21,6 +21,8 @@ pub(super) struct Loan {
     /// The lent watcher, unless a caller is using it.
     watcher: Option<Box<Watcher>>,
     is_recalled: bool,
+    /// Whether the thread looks at the table again after a nap, without being woken.
+    pub(super) is_napping: bool,
     /// Whether a caller has read replies since the thread last asked.
     has_replies: bool,
 }
@@ -45,6 +47,13 @@ impl Loan {
         {
             lender.unpark();
         }
+    }
+
+    /// Whether a new call can stay unsent until its caller's next wait, or the end of the thread's nap. A
+    /// caller that is waiting already wouldn't send it.
+    #[inline]
+    pub(super) fn sends_soon(&self) -> bool {
+        self.is_napping && self.watcher.is_some()
     }
 
     /// Ends a loan that was recalled, unless a caller is still reading.

@@ -68,6 +68,9 @@ use types::{Build, Builds, input_has_changed};
 
 type State = shared::State<Link>;
 
+/// A caller with many calls in flight sends this many together, so that the server can begin with them.
+const CALLS_PER_MESSAGE: u64 = 256;
+
 /// The connections of a client and its clones, by the name of their service and their encoding.
 #[derive(Debug, Default)]
 pub(crate) struct Connections(Mutex<HashMap<(String, Encoding), Arc<Connection>>>);
@@ -329,12 +332,17 @@ impl Connection {
             state.loan.recall();
             return None;
         };
+        // Waking the thread for each burst would take a core from the caller, who sends its calls anyway.
+        let is_batched = query.is_none() && state.loan.sends_soon() && state.table.keeps_server_busy();
+        if is_batched && state.table.unsent_calls() < CALLS_PER_MESSAGE {
+            return Some(slot);
+        }
         if !std::mem::replace(&mut state.is_running, true) {
             drop(state);
             driver::spawn(self);
         } else if let Some(link) = state.link.as_ref().filter(|_| !state.is_woken).cloned() {
             // A lone request would gain nothing from a batch, so it skips the hand-over to the thread.
-            if is_lone {
+            if is_lone || is_batched {
                 drop(state);
                 if link.try_send(self) {
                     return Some(slot);

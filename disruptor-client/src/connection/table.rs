@@ -21,6 +21,9 @@ pub(super) const MAX_KEPT_BYTES: usize = 4 << 10;
 /// The number of calls that may wait for the first welcome.
 const FIRST_CREDIT: usize = 4096;
 
+/// This many calls in flight keep a server busy.
+const BUSY_CALLS: u64 = 64;
+
 /// More than an acknowledgement and any frame need, without the frame's name and body.
 const OVERHEAD_BYTES: usize = 64;
 
@@ -127,6 +130,17 @@ impl Table {
     /// Whether no more requests are in flight than the last message had.
     pub(super) fn has_one_message_at_most(&self) -> bool {
         self.calls.len() + self.queries.len() <= self.last_message_requests
+    }
+
+    /// Whether so many sent calls are unanswered that the next ones needn't leave at once.
+    #[inline]
+    pub(super) fn keeps_server_busy(&self) -> bool {
+        self.unsent >= self.calls.first() + BUSY_CALLS
+    }
+
+    #[inline]
+    pub(super) fn unsent_calls(&self) -> u64 {
+        self.next_number().saturating_sub(self.unsent)
     }
 
     pub(super) fn has_waiters(&self) -> bool {

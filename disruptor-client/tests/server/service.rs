@@ -1,5 +1,6 @@
 //! Calls that share one connection: from threads and tasks, through failures, and without WebSockets.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -378,6 +379,30 @@ fn threads_and_tasks_share_one_connection_which_ends_with_the_client() {
         assert_eq!(last.wait().expect("a reply").reply, before + 5_082, "dropping cancels no call");
         until("the connection ends", || CLOSED.load(SeqCst) == 1);
         assert_eq!(OPENED.load(SeqCst), 1);
+    });
+}
+
+/// With many calls in flight, new ones are left to the caller's next wait.
+#[test]
+fn calls_that_a_busy_caller_never_waits_for_are_applied() {
+    within("the calls are applied", || {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let server = start(scratch.path());
+        let (busy, observer) = (counter(server.address()), counter(server.address()));
+        let send = || busy.send::<i64>(&1).expect("JSON");
+        let mut total = 0;
+        for last_calls in [1, 255, 256, 257, 600] {
+            (0..12).for_each(|_| drop(send().wait().expect("a reply")));
+            let mut window = VecDeque::from_iter((0..1_000).map(|_| send()));
+            for _ in 0..5_000 {
+                window.pop_front().expect("it is full").wait().expect("a reply");
+                window.push_back(send());
+            }
+            window.extend((0..last_calls).map(|_| send()));
+            total += 6_012 + last_calls;
+            until("all calls", || observer.query::<i64>(&()).expect("answered").reply == total);
+            assert_eq!(window.into_iter().map(|it| it.wait().expect("a reply").reply).max(), Some(total));
+        }
     });
 }
 
