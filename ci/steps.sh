@@ -149,6 +149,7 @@ step_reopen() { build_programs && python3 ci/reopen "$PROGRAMS"; }
 step_references() { build_programs && python3 ci/reference.py --check "$DISRUPTOR"; }
 step_scenarios() { build_programs && ci/explore kept; }
 
+step_all_features() { ci/feature-tests --all; }
 step_order() { cargo test --locked -p order; }
 
 # Short runs of each topology, and of events between processes. The examples check every result.
