@@ -9,10 +9,10 @@ use super::{ALIGN, aligned};
 use crate::error::Error;
 use crate::storage::{self, BLOCK, Entry, to_block};
 
-/// The size of one read in bytes.
+/// The size of the largest read.
 const READ_BYTES: usize = 1 << 20;
 
-/// The size of one read in bytes when following a live journal, where little new data is expected.
+/// Each further read is twice as large. A live journal begins again, because little new data is expected.
 const FIRST_READ_BYTES: usize = 32 << 10;
 
 /// What was found at an offset of a segment.
