@@ -60,8 +60,7 @@ impl Findings {
     pub(crate) fn report(&self, damage: Damage) {
         let mut found = lock(&self.0);
         found.reports += 1;
-        let has_definite_damage = found.damage.as_ref().is_some_and(|earlier| !earlier.may_be_torn);
-        if !has_definite_damage {
+        if found.damage.as_ref().is_none_or(|earlier| earlier.may_be_torn) {
             found.damage = Some(damage);
         }
     }
@@ -85,11 +84,10 @@ impl Findings {
     pub(crate) fn record_scrub(&self, reports_at_start: u64, damage: Option<Damage>) {
         let mut found = lock(&self.0);
         let was_reported_during_scrub = found.reports != reports_at_start;
-        if damage.is_none() && was_reported_during_scrub {
-            // Keep the report, which may concern a file that the scrub had already read.
-            return;
+        // A clean scrub keeps a new report, which may concern a file that the scrub had already read.
+        if damage.is_some() || !was_reported_during_scrub {
+            found.damage = damage;
         }
-        found.damage = damage;
     }
 
     /// Clears the known damage if a crash could have caused it. Definite damage stays.

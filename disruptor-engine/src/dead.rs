@@ -139,7 +139,8 @@ impl DeadLetters {
         consumer: &str,
         letters: impl IntoIterator<Item = Failed<'a>>,
     ) -> Result<(), Error> {
-        self.check_budget()?;
+        // Only test whether one byte is left. It is the server's index of dead letters that uses the memory.
+        drop(self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?);
         let mut publisher = self.stream.publisher();
         let mut receipts = Vec::new();
         // Publish all letters before waiting for any, so that they share their syncs.
@@ -157,14 +158,6 @@ impl DeadLetters {
         Ok(())
     }
 
-    /// Fails if the memory budget for dead letters (`Use::Outcomes`) is used up.
-    fn check_budget(&self) -> Result<(), Error> {
-        // Only test whether one byte is left. It is the server's index of dead letters that uses the memory.
-        let probe = self.stream.memory().try_reserve(Use::Outcomes, 1).ok_or(Error::TooManyOutcomes)?;
-        drop(probe);
-        Ok(())
-    }
-
     /// Adds a dead letter from another replica, in its stored format, unless it is already present. Returns
     /// its number on this replica.
     pub(crate) fn add_stored(&self, stored: &[u8]) -> Result<Sequence, Error> {
@@ -175,7 +168,8 @@ impl DeadLetters {
         let unused_sequence = 0;
         let letter = Event::decode(unused_sequence, stored).ok_or_else(damaged)?;
         // The message keeps the letter's id, by which the stream recognises a duplicate.
-        self.publish(letter.message())
+        let published = self.stream.publisher().publish(letter.message());
+        self.wait_for_commit(&published.map_err(|error| self.write_error(&error))?)
     }
 
     /// Returns the dead letters starting at number `from`, in their stored format, up to about `max_bytes`.
@@ -202,12 +196,6 @@ impl DeadLetters {
         batch.begin(failed.sequence);
         batch.push(failed.stored);
         Ok(batch)
-    }
-
-    /// Publishes one dead letter, waits for its commit, and returns its number.
-    fn publish(&self, message: Message<'_>) -> Result<Sequence, Error> {
-        let receipt = self.stream.publisher().publish(message).map_err(|error| self.write_error(&error))?;
-        self.wait_for_commit(&receipt)
     }
 
     /// Waits until a dead letter is committed, and returns its number.

@@ -295,9 +295,8 @@ pub fn remove_witness(path: &Path) -> io::Result<()> {
 /// Returns [`Error::Lost`] if the witness exists, and the file is missing.
 pub fn check_not_lost(path: &Path) -> Result<(), Error> {
     let witness = witness(path);
-    let was_written = witness.exists();
     // Only `Ok(false)` proves that the file is missing. After an error, it may still be there.
-    if was_written && matches!(path.try_exists(), Ok(false)) {
+    if witness.exists() && matches!(path.try_exists(), Ok(false)) {
         return Err(Error::Lost { path: path.to_owned(), reason: "is missing", witness });
     }
     Ok(())
@@ -329,8 +328,7 @@ pub fn seal(text: &[u8]) -> Vec<u8> {
 pub fn read_sealed(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = fs::read(path)?;
     let Some(text) = strip_seal(&bytes) else { return Ok(bytes) };
-    let checksum_matches = seal(text) == bytes;
-    if !checksum_matches {
+    if seal(text) != bytes {
         let reason =
             "it is damaged, or was edited: if its contents are right, remove its last line, which is blank";
         return Err(io::Error::new(ErrorKind::InvalidData, reason));

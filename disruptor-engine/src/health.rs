@@ -218,7 +218,7 @@ impl Tracker {
         let last = Sample { time: now, reading };
         // Waiting events count as a stall from the start, until a later reading shows progress.
         let has_work = reading.waiting > 0 && !reading.is_paused;
-        let stalled_since = if has_work { Some(now) } else { None };
+        let stalled_since = has_work.then_some(now);
         Self {
             last,
             samples: [last].into(),
@@ -354,14 +354,10 @@ impl Tracker {
         // A consumer that makes no progress at all is reported as `Stalled` instead of `Behind`.
         let makes_progress = trend.speed > 0.0;
         let backlog_limit = trend.speed * MAX_BACKLOG_TIME.as_secs_f64();
-        let is_behind = makes_progress && self.least_backlog_since(start) as f64 >= backlog_limit;
-        is_behind.then_some(trend)
-    }
-
-    /// Returns the smallest backlog from the sample with the index `start` up to the last reading.
-    fn least_backlog_since(&self, start: usize) -> u64 {
         let backlogs = self.samples.range(start..).map(|sample| sample.reading.waiting);
-        backlogs.fold(self.last.reading.waiting, u64::min)
+        let is_behind =
+            makes_progress && backlogs.fold(self.last.reading.waiting, u64::min) as f64 >= backlog_limit;
+        is_behind.then_some(trend)
     }
 }
 

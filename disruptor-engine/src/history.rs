@@ -59,8 +59,7 @@ fn move_note_back(note: &Named, end: Sequence) -> Result<(), Error> {
     if let Ok(Some((_, value))) = note.load_snapshot() {
         // Some notes list event ids. Drop the ids of the lost events, or those events would count as
         // duplicates when they are sent again.
-        let has_event_ids = id_notes::is_id_note(&note.name);
-        let value = if has_event_ids { id_notes::keep_below(&value, end) } else { value };
+        let value = if id_notes::is_id_note(&note.name) { id_notes::keep_below(&value, end) } else { value };
         note.save_snapshot(end, &value)?;
     }
     Ok(())

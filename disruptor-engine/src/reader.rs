@@ -80,8 +80,7 @@ impl Reader {
             // `copy_next_event` skips. So the loop may wait several times, and `limit` is for all waits
             // together.
             let waited = waiting_since.get_or_insert_with(Instant::now).elapsed();
-            let has_more = self.follow.wait(limit.saturating_sub(waited))?;
-            if !has_more {
+            if !self.follow.wait(limit.saturating_sub(waited))? {
                 return Ok(None);
             }
         }

@@ -170,8 +170,7 @@ impl Scrub {
     /// Reads the next dead letters, which are the events of a stream of their own. Returns their size.
     fn read_dead_letters(&mut self, core: &StreamCore) -> Result<u64, Error> {
         let Some(letters) = DeadLetters::existing(core)? else { return Ok(0) };
-        let scrubbed = self.read_events(letters.stream.core())?;
-        Ok(scrubbed.bytes)
+        Ok(self.read_events(letters.stream.core())?.bytes)
     }
 
     /// Reads the next events of `core`, which is either the scrubbed stream or the stream of its dead
@@ -188,12 +187,9 @@ impl Scrub {
             // The first call for this stream fixes the range of events that the pass covers.
             not_begun => not_begun.insert(EventCursor::all(core, &tail)?),
         };
-        match cursor.read(&tail) {
-            Ok(scrubbed) => Ok(scrubbed),
-            // Retention may have removed the events, because a scrub doesn't hold it back. If the events are
-            // damaged instead, the second read fails too.
-            Err(_) => cursor.skip_removed_and_read(core, &tail),
-        }
+        // Retention may have removed the events, because a scrub doesn't hold it back. If the events are
+        // damaged instead, the second read fails too.
+        cursor.read(&tail).or_else(|_| cursor.skip_removed_and_read(core, &tail))
     }
 }
 

@@ -72,26 +72,6 @@ struct Probed {
     recent_latency: Option<Latency>,
 }
 
-/// The problems of the last two rounds of checks, so that each is reported once, and again only if it clears
-/// and recurs. A problem is a worker's index and a reason.
-#[derive(Default)]
-struct Problems {
-    last_round: BTreeSet<(usize, AlertReason)>,
-    this_round: BTreeSet<(usize, AlertReason)>,
-}
-
-impl Problems {
-    fn begin_round(&mut self) {
-        self.last_round = std::mem::take(&mut self.this_round);
-    }
-
-    /// Adds a problem to this round. Returns true if neither round had it yet.
-    fn insert(&mut self, worker: usize, reason: AlertReason) -> bool {
-        let is_first_in_round = self.this_round.insert((worker, reason));
-        is_first_in_round && !self.last_round.contains(&(worker, reason))
-    }
-}
-
 impl Probe {
     fn read_workers(&self) -> Vec<Probed> {
         let statuses = self.source.statuses(&self.workers);
@@ -113,17 +93,17 @@ impl Probe {
     /// Evaluates the alert rules every second, until the sender of `stop_signal` is dropped.
     pub(super) fn watch(&self, limits: AlertLimits, mut hook: Hook, stop_signal: &Receiver<()>) {
         let mut trackers = vec![Tracker::new(Reading::default(), Instant::now()); self.workers.len()];
-        let mut problems = Problems::default();
+        // A problem is reported once, and again only after a round without it.
+        let mut problems = BTreeSet::new();
         while stop_signal.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-            problems.begin_round();
+            let last_round = std::mem::take(&mut problems);
             let now = Instant::now();
             for (worker, probed) in self.read_workers().into_iter().enumerate() {
                 let tracker = &mut trackers[worker];
                 tracker.record(probed.reading, now);
                 for violation in tracker.violations(&limits) {
                     let reason = violation.reason;
-                    let is_new = problems.insert(worker, reason);
-                    if is_new {
+                    if problems.insert((worker, reason)) && !last_round.contains(&(worker, reason)) {
                         hook(&Alert { reason, agent: probed.status.clone(), latency: probed.recent_latency });
                     }
                 }

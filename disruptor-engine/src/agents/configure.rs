@@ -28,14 +28,25 @@ impl<M: MessageType> EngineBuilder<M> {
         check_cores(&config)?;
 
         self.override_ring(&config);
-        self.override_places(&config);
+        match &config.cores {
+            Some(config::Cores::Auto) => self.places.cores = Cores::Auto,
+            Some(config::Cores::List(cores)) => self.places.cores = Cores::List(cores.0.clone()),
+            None => {}
+        }
+        self.places.priority = config.priority.or(self.places.priority);
         self.stream_options = override_stream(self.stream_options.clone(), &config.stream);
         // The builder has alert limits only together with a hook, which `on_alert` sets. Without a hook, the
         // configuration's limits aren't applied.
         if let Some((limits, _)) = &mut self.alerts {
             *limits = override_limits(*limits, &config.alerts);
         }
-        self.override_agents(&config);
+        for options in &mut self.agents {
+            let settings = &mut options.settings;
+            apply_to_agent(settings, &config.defaults);
+            if let Some(own) = config.agents.get(&settings.name) {
+                apply_to_agent(settings, own);
+            }
+        }
         Ok(())
     }
 
@@ -50,27 +61,6 @@ impl<M: MessageType> EngineBuilder<M> {
             self.memory_ring_settings.push(Box::new(move |builder| {
                 builder.huge_pages(wanted);
             }));
-        }
-    }
-
-    /// Applies the cores and the priority for the agents that have none of their own.
-    fn override_places(&mut self, config: &EngineConfig) {
-        match &config.cores {
-            Some(config::Cores::Auto) => self.places.cores = Cores::Auto,
-            Some(config::Cores::List(cores)) => self.places.cores = Cores::List(cores.0.clone()),
-            None => {}
-        }
-        self.places.priority = config.priority.or(self.places.priority);
-    }
-
-    /// Applies the configuration's defaults to each agent, and then the settings for that agent alone.
-    fn override_agents(&mut self, config: &EngineConfig) {
-        for options in &mut self.agents {
-            let settings = &mut options.settings;
-            apply_to_agent(settings, &config.defaults);
-            if let Some(own) = config.agents.get(&settings.name) {
-                apply_to_agent(settings, own);
-            }
         }
     }
 }

@@ -232,8 +232,7 @@ impl<M: MessageType> Task for Durable<M> {
     fn begin(&mut self) -> Result<Plan, Failure> {
         self.setup.output.flush_outbox().map_err(|error| Failure::Wait(error.to_string()))?;
         if let Some((paused_at, later_events)) = &mut self.pause {
-            let is_resumed = read_until_resume(later_events, &self.setup.settings.name)?;
-            if !is_resumed {
+            if !read_until_resume(later_events, &self.setup.settings.name)? {
                 // Look again when the next event is committed.
                 return Ok(Plan::Pause(later_events.next_sequence()));
             }

@@ -174,27 +174,19 @@ impl<M: MessageType> Engine<M> {
     pub fn is_idle(&self) -> bool {
         match &self.backend {
             Backend::Memory(ring) => ring.is_idle(&self.workers),
-            Backend::Durable(stream, _) => self.is_idle_on_stream(stream),
+            Backend::Durable(stream, _) => {
+                let end = stream.next_sequence();
+                // An agent may have published during the check, so make sure that the stream hasn't grown.
+                stream.committed() == end && self.are_agents_done() && stream.next_sequence() == end
+            }
         }
-    }
-
-    /// Whether all messages of a durable engine are committed, and its agents are done with them.
-    fn is_idle_on_stream(&self, stream: &Stream) -> bool {
-        let end = stream.next_sequence();
-        if stream.committed() != end || !self.are_agents_done() {
-            return false;
-        }
-        // An agent may have published during the check above, so make sure that the stream hasn't grown.
-        stream.next_sequence() == end
     }
 
     /// Whether all agents have started, and have nothing left to handle or to publish.
     fn are_agents_done(&self) -> bool {
         // The lag of an agent that is starting doesn't yet include the messages that it must replay.
-        if self.workers.iter().any(|worker| worker.progress.is_starting()) {
-            return false;
-        }
-        !self.agents().iter().any(has_work)
+        !self.workers.iter().any(|worker| worker.progress.is_starting())
+            && !self.agents().iter().any(has_work)
     }
 
     /// Tells an agent, with all its workers, to pause, resume, drain or reload.
@@ -252,18 +244,12 @@ impl<M: MessageType> Engine<M> {
         // Refuse to drain an agent that has downstream agents. They would go on to receive messages that the
         // drained agent hasn't handled.
         if control == Control::Drain
-            && let Some(later) = self.first_agent_after(agent)
+            && let Some((later, _)) =
+                self.upstream_by_agent.iter().find(|(_, upstream)| upstream.iter().any(|name| name == agent))
         {
             return Err(ControlError::HasLater { agent: agent.to_owned(), later: later.to_owned() });
         }
-        Ok(ring.control(agent, control)?)
-    }
-
-    /// Returns the name of the first agent that is directly downstream of this one, if there is one.
-    fn first_agent_after(&self, agent: &str) -> Option<&str> {
-        let includes_agent = |names: &[String]| names.iter().any(|name| name == agent);
-        let (later, _) = self.upstream_by_agent.iter().find(|(_, upstream)| includes_agent(upstream))?;
-        Some(later.as_str())
+        Ok(ring.publisher().publish_control(agent, control)?)
     }
 
     /// Stops all agents, and waits up to `limit` for them. Publishers get

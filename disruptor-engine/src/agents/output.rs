@@ -112,20 +112,21 @@ impl<M: MessageType> Output<M> {
     pub(super) fn end_failed_attempt(&mut self, reason: String) -> Failure {
         self.record_failed_outputs();
         let reason = self.explain_full_outbox(reason);
-        let is_unrelated = std::mem::take(&mut self.has_unrelated_error);
-        if is_unrelated { Failure::Wait(reason) } else { Failure::Attempt(reason) }
+        if std::mem::take(&mut self.has_unrelated_error) {
+            Failure::Wait(reason)
+        } else {
+            Failure::Attempt(reason)
+        }
     }
 
     /// After a failure, records how many outputs the agent has published for the message `self.cause`, so
     /// that a retry of that message doesn't publish them again.
     fn record_failed_outputs(&mut self) {
         // There is no current cause if the agent has published nothing since its start or its last failure.
-        let has_current_cause = self.cause >= 0;
-        if !has_current_cause {
+        if self.cause < 0 {
             return;
         }
-        let has_failed_before = self.failed_cause == self.cause;
-        if has_failed_before {
+        if self.failed_cause == self.cause {
             // This attempt has `next_index` outputs, but an earlier attempt may have got further.
             self.failed_output_count = self.failed_output_count.max(self.next_index);
         } else {
@@ -296,28 +297,27 @@ impl<M: MessageType> Output<M> {
             std::thread::sleep(OUTBOX_POLL_INTERVAL);
             return Ok(false);
         }
-        Ok(self.settle_last_receipt())
-    }
-
-    /// Waits briefly until the last output is committed or lost. Returns false if that is still unknown.
-    fn settle_last_receipt(&mut self) -> bool {
-        let Some(receipt) = &self.last_receipt else { return true };
+        let Some(receipt) = &self.last_receipt else { return Ok(true) };
         match receipt.wait_within(COMMIT_POLL_INTERVAL) {
             Ok(_) => {}
-            Err(CommitError::Timeout) => return false,
+            Err(CommitError::Timeout) => return Ok(false),
             Err(_) => self.has_lost_outputs = true,
         }
         self.last_receipt = None;
-        true
+        Ok(true)
     }
 
     /// Prepares a durable agent to start at `position`. An earlier run may already have handled messages
     /// beyond that point. So this finds their outputs in the journal, to avoid publishing them twice.
     pub(super) fn prepare_start(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
         if self.has_reported_loss() {
-            self.forget_outputs();
+            self.has_lost_outputs = false;
+            self.outputs_in_journal = None;
+            self.cause = NO_CAUSE;
+            self.failed_cause = NO_CAUSE;
+            self.failed_output_count = 0;
         }
-        // `outputs_in_journal` is `None` only at the first start, and after `forget_outputs`. After an
+        // `outputs_in_journal` is `None` only at the first start, and after a loss. After an
         // ordinary failure, this `Output` still knows which outputs the retry must skip.
         if self.outputs_in_journal.is_some() {
             return Ok(());
@@ -336,14 +336,6 @@ impl<M: MessageType> Output<M> {
     fn has_reported_loss(&self) -> bool {
         // `has_lost_outputs` can be set earlier. The loss is reported only once no output is pending.
         self.has_lost_outputs && self.outbox.is_empty() && self.last_receipt.is_none()
-    }
-
-    fn forget_outputs(&mut self) {
-        self.has_lost_outputs = false;
-        self.outputs_in_journal = None;
-        self.cause = NO_CAUSE;
-        self.failed_cause = NO_CAUSE;
-        self.failed_output_count = 0;
     }
 
     /// Returns the cause and the index of each output in the journal whose cause is at or after `position`.

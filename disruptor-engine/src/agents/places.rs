@@ -26,26 +26,6 @@ pub(super) struct Places {
     pub(super) priority: Option<u8>,
 }
 
-/// The list of cores for the agents that have none of their own. It is empty if there is no such list.
-struct CorePool<'a> {
-    list: &'a [usize],
-    taken: usize,
-}
-
-impl CorePool<'_> {
-    /// Takes the next core. Returns `None` if there is no list, and fails if the list is used up.
-    fn take_next(&mut self) -> Result<Option<usize>, String> {
-        if self.list.is_empty() {
-            return Ok(None);
-        }
-        let Some(&core) = self.list.get(self.taken) else {
-            return Err(format!("no core is left for it: `cores` lists only {}", self.list.len()));
-        };
-        self.taken += 1;
-        Ok(Some(core))
-    }
-}
-
 impl Places {
     /// Returns the core and the priority of each thread, in the order of the agents and their workers.
     /// `workers` has the names of each agent's workers, and each worker is one thread.
@@ -56,7 +36,7 @@ impl Places {
     ) -> Result<Vec<ThreadPlace>, Error> {
         // If an agent lists no cores of its own, each of its workers takes the next core from `pool`.
         let list = if let Cores::List(cores) = &self.cores { &cores[..] } else { &[] };
-        let mut pool = CorePool { list, taken: 0 };
+        let mut pool = list.iter();
         let mut places = Vec::new();
         for agent in agents {
             let name = &agent.settings.name;
@@ -76,7 +56,7 @@ impl Places {
         &self,
         agent: &AgentOptions<M>,
         count: usize,
-        pool: &mut CorePool<'_>,
+        pool: &mut std::slice::Iter<'_, usize>,
         places: &mut Vec<ThreadPlace>,
     ) -> Result<(), String> {
         let own = &agent.settings.cores;
@@ -86,10 +66,13 @@ impl Places {
         }
         let priority = agent.settings.priority.or(self.priority);
         for worker in 0..count {
-            let core = match own.get(worker) {
-                Some(&core) => Some(core),
-                None => pool.take_next()?,
-            };
+            let core = own.get(worker).or_else(|| pool.next()).copied();
+            if let Cores::List(list) = &self.cores
+                && !list.is_empty()
+                && core.is_none()
+            {
+                return Err(format!("no core is left for it: `cores` lists only {}", list.len()));
+            }
             places.push(thread_place(core, priority).map_err(|error| error.to_string())?);
         }
         Ok(())

@@ -18,8 +18,7 @@ fn former_workers(stream: &Stream, agent: &str, workers: &Workers) -> Vec<Arc<Na
     let mut former = Vec::new();
     loop {
         let name = format!("{agent}_{}", former.len());
-        let is_of_other_agent = workers.iter().any(|(other, names)| other != agent && names.contains(&name));
-        if is_of_other_agent {
+        if workers.iter().any(|(other, names)| other != agent && names.contains(&name)) {
             return former;
         }
         match stream.core().consumers.get(&name) {

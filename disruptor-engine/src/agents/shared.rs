@@ -32,10 +32,9 @@ impl StatusSource {
         match self {
             Self::Memory(monitor) => {
                 let lag = monitor.stage(&worker.name).map_or(0, |stage| stage.backlog as Sequence);
-                // `end` is at least `lag`, so that `position` can't be negative.
+                // `end` is at least `lag`, so that the position can't be negative.
                 let end = monitor.published().max(lag);
-                let position = end - lag;
-                worker.progress.status_at(position, end)
+                worker.progress.status_at(end - lag, end)
             }
             Self::Durable(core) => worker.progress.status_in(core),
         }

@@ -19,19 +19,6 @@ use super::shared::Shared;
 use super::{Backend, Engine, MessageType, durable, memory, resize, ring};
 use crate::{Consumer, Error, Options, Start, Stream};
 
-/// The state that each worker shares with the engine, by the worker's name.
-type SharedStates = BTreeMap<String, Arc<Shared>>;
-
-fn shared_states(workers: &Workers, started: Instant) -> SharedStates {
-    let mut states = BTreeMap::new();
-    for (agent, names) in workers {
-        for name in names {
-            states.insert(name.clone(), Arc::new(Shared::new(name, agent, started, None)));
-        }
-    }
-    states
-}
-
 /// Opens a consumer for each worker of a durable agent. Returns them, and the slowest worker's position.
 fn open_consumers<M: MessageType>(
     stream: &Stream,
@@ -53,46 +40,6 @@ fn open_consumers<M: MessageType>(
         }
     }
     Ok((consumers, slowest_position))
-}
-
-fn durable_state(worker: &str, agent: &str, started: Instant, consumer: &Consumer) -> Arc<Shared> {
-    let shared = Arc::new(Shared::new(worker, agent, started, Some(consumer.stopper())));
-    // A worker that resumes may have to replay earlier messages. Its reported lag leaves those out until its
-    // thread has counted them. The flag `is_starting` shows that the lag may still be too low.
-    let may_need_replay = consumer.next_sequence() > 0;
-    shared.progress.set_starting(may_need_replay);
-    shared
-}
-
-/// What the workers of an engine in memory need to know about their ring and about each other.
-struct InMemory {
-    slots: usize,
-    notes: Arc<ring::Notes>,
-    /// For each agent, the states of all workers that must handle a message before it.
-    upstream_states: BTreeMap<String, Vec<Arc<Shared>>>,
-}
-
-impl InMemory {
-    fn setup<M: MessageType>(
-        &self,
-        settings: &Arc<Settings<M>>,
-        shared: &Arc<Shared>,
-        route: Route<M>,
-        output: Output<M>,
-    ) -> memory::Setup<M> {
-        memory::Setup {
-            route,
-            output,
-            upstream: self.upstream_states[&settings.name].clone(),
-            settings: Arc::clone(settings),
-            shared: Arc::clone(shared),
-            ring_slots: self.slots,
-            notes: Arc::clone(&self.notes),
-            snapshot: None,
-            unreported_dead_letter: None,
-            overtaking: if settings.is_urgent_first { Some(memory::Overtaking::default()) } else { None },
-        }
-    }
 }
 
 fn agent_error(agent: &str, problem: &str) -> Error {
@@ -177,7 +124,7 @@ impl<M: MessageType> EngineBuilder<M> {
     fn start_durable(self, workers: &Workers) -> Result<Engine<M>, Error> {
         let started = Instant::now();
         let has_order = self.settings().any(|agent| !agent.after.is_empty());
-        let order = if has_order { Some(self.order(workers)) } else { None };
+        let order = has_order.then(|| self.order(workers));
         let ring = self.ring.unwrap_or(self.stream_options.ring);
         let (log, codec) = self.durable.expect("checked before");
         let stream = match log {
@@ -197,7 +144,11 @@ impl<M: MessageType> EngineBuilder<M> {
             // Workers that share messages by load claim each one by advancing this common counter.
             let first_unclaimed = Arc::new(FirstUnclaimed::from(slowest_position));
             for (index, (name, consumer)) in names.iter().zip(consumers).enumerate() {
-                let shared = durable_state(name, &settings.name, started, &consumer);
+                let shared = Arc::new(Shared::new(name, &settings.name, started, Some(consumer.stopper())));
+                // A worker's lag leaves out the messages to replay until its thread has counted them.
+                // `is_starting` shows that the lag may still be too low.
+                let may_need_replay = consumer.next_sequence() > 0;
+                shared.progress.set_starting(may_need_replay);
                 let route =
                     Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&first_unclaimed));
                 let setup = durable::Setup {
@@ -224,10 +175,19 @@ impl<M: MessageType> EngineBuilder<M> {
         let notes = Arc::clone(&ring.notes);
         let mut engine = Engine::new(Backend::Memory(ring), &self.agents);
         let mut places = self.places.place_all_workers(&self.agents, workers)?.into_iter();
-        let states = shared_states(workers, notes.started);
-        let in_memory = InMemory { slots, notes, upstream_states: self.upstream_states(workers, &states) };
+        let mut states = BTreeMap::new();
+        for (agent, names) in workers {
+            for name in names {
+                states.insert(name, Arc::new(Shared::new(name, agent, notes.started, None)));
+            }
+        }
+        let upstream_states = |agent| {
+            let names = self.all_upstream_agents(agent).into_iter().flat_map(|upstream| &workers[upstream]);
+            names.map(|name| Arc::clone(&states[name])).collect()
+        };
+        let upstreams: Vec<Vec<_>> = self.settings().map(upstream_states).collect();
 
-        for AgentOptions { settings, factory } in self.agents {
+        for (AgentOptions { settings, factory }, upstream) in self.agents.into_iter().zip(upstreams) {
             let settings = Arc::new(settings);
             let names = &workers[&settings.name];
             // Workers that share messages by load claim each one by advancing this common counter.
@@ -236,7 +196,18 @@ impl<M: MessageType> EngineBuilder<M> {
                 let shared = Arc::clone(&states[name]);
                 let route =
                     Route::new(Arc::clone(&settings), index, names.len(), Arc::clone(&first_unclaimed));
-                let setup = in_memory.setup(&settings, &shared, route, engine.output(&settings, &shared));
+                let setup = memory::Setup {
+                    route,
+                    output: engine.output(&settings, &shared),
+                    upstream: upstream.clone(),
+                    settings: Arc::clone(&settings),
+                    shared: Arc::clone(&shared),
+                    ring_slots: slots,
+                    notes: Arc::clone(&notes),
+                    snapshot: None,
+                    unreported_dead_letter: None,
+                    overtaking: settings.is_urgent_first.then(memory::Overtaking::default),
+                };
                 let poller = pollers.take(name).expect("each worker has one");
                 let factory = Arc::clone(&factory);
                 let run = move || {
@@ -252,37 +223,19 @@ impl<M: MessageType> EngineBuilder<M> {
         self.agents.iter().map(|agent| &agent.settings)
     }
 
-    /// Returns, for each agent, the states of all workers that must handle a message before it.
-    fn upstream_states(
-        &self,
-        workers: &Workers,
-        states: &SharedStates,
-    ) -> BTreeMap<String, Vec<Arc<Shared>>> {
-        let mut by_agent = BTreeMap::new();
-        for agent in self.settings() {
-            let names = self.all_upstream_agents(agent).into_iter().flat_map(|upstream| &workers[upstream]);
-            let upstream: Vec<_> = names.map(|name| Arc::clone(&states[name])).collect();
-            by_agent.insert(agent.name.clone(), upstream);
-        }
-        by_agent
-    }
-
     /// Returns the names of all agents that must handle a message before this one, directly or not.
     fn all_upstream_agents<'a>(&'a self, agent: &'a Settings<M>) -> Vec<&'a String> {
         let mut found: Vec<&String> = agent.after.iter().collect();
         // This is a breadth-first search. `found[visited..]` is its queue.
         let mut visited = 0;
         while visited < found.len() {
-            let upstream = self.direct_upstream_agents(found[visited]);
+            let upstream =
+                self.settings().filter(|agent| agent.name == *found[visited]).flat_map(|agent| &agent.after);
             let newly_found: Vec<_> = upstream.filter(|name| !found.contains(name)).collect();
             found.extend(newly_found);
             visited += 1;
         }
         found
-    }
-
-    fn direct_upstream_agents<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a String> {
-        self.settings().filter(move |agent| agent.name == name).flat_map(|agent| &agent.after)
     }
 
     /// Checks the agents' names and options, and returns the names of each agent's workers.

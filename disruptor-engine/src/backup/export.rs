@@ -59,7 +59,7 @@ impl State {
         // Consumers keep moving during the export, so a position that is read later may be further ahead. A
         // consumer must not be ahead of its upstream consumers in the backup, so read it before them.
         let mut unread_positions = downstream_first(consumers.clone());
-        // `next_progress` pops from the end.
+        // `next_part` pops from the end.
         unread_positions.reverse();
         Ok(Self {
             // The timers that were set from `first` on are copied as part of the events.
@@ -87,7 +87,14 @@ impl State {
         if let Some(state) = self.next_state()? {
             return Ok(Some(Part::State(state)));
         }
-        Ok(self.next_progress().map(Part::Progress))
+
+        // Positions come last, because a group's depends on its exported state (see `max_position`).
+        while let Some(named) = self.unread_positions.pop() {
+            if let Some(progress) = self.progress_of(&named) {
+                return Ok(Some(Part::Progress(progress)));
+            }
+        }
+        Ok(None)
     }
 
     fn next_state(&mut self) -> Result<Option<SavedState>, Error> {
@@ -118,17 +125,6 @@ impl State {
             return Err(Error::Damaged { path: named.snapshot_path(), reason });
         }
         Ok(Some(SavedState { consumer: named.name.clone(), next: next.min(committed), bytes }))
-    }
-
-    /// Reads the position of the next consumer. Call this only after `next_state` has returned all states,
-    /// because a consumer group's exported position depends on its exported state (see `max_position`).
-    fn next_progress(&mut self) -> Option<Progress> {
-        while let Some(named) = self.unread_positions.pop() {
-            if let Some(progress) = self.progress_of(&named) {
-                return Some(progress);
-            }
-        }
-        None
     }
 
     /// Returns `None` if the backup gets no position for the consumer.
@@ -181,16 +177,12 @@ fn downstream_first(mut remaining: Vec<Arc<Named>>) -> Vec<Arc<Named>> {
     let mut sorted = Vec::new();
     // Each round takes the consumers that no remaining consumer waits for, and appends them to `sorted`.
     while !remaining.is_empty() {
-        let upstream = direct_upstream(&remaining);
+        let upstream: HashSet<_> =
+            remaining.iter().flat_map(|named| &named.direct_upstream).map(Arc::as_ptr).collect();
         let most_downstream = remaining.extract_if(.., |named| !upstream.contains(&Arc::as_ptr(named)));
         sorted.extend(most_downstream);
     }
     sorted
-}
-
-/// Returns the addresses of the consumers that are directly upstream of any of these.
-fn direct_upstream(consumers: &[Arc<Named>]) -> HashSet<*const Named> {
-    consumers.iter().flat_map(|named| &named.direct_upstream).map(Arc::as_ptr).collect()
 }
 
 /// Reads a range of committed events in their stored format, including timers.

@@ -123,22 +123,19 @@ impl Restore {
                 // unchanged, and loading it reports the error.
                 named.save_snapshot(state.next, group_state.as_ref().unwrap_or(&state.bytes))?;
                 named.close_files();
-                Ok(())
             }
             Part::Progress(progress) => {
                 let named = self.consumers.get_or_add(&progress.consumer)?;
                 named.import_progress(progress.from, progress.position, &progress.outcomes)?;
                 named.store()?;
+
                 named.close_files();
-                Ok(())
             }
-            Part::Timer(sequence, stored) => {
-                // Add the timer as pending. If it has already fired, `append` will see the event that it
-                // published, and remove the timer. That works only if the timer is added first.
-                self.timers.update_from_event(*sequence, stored);
-                Ok(())
-            }
+            // Add the timer as pending. If it has already fired, `append` will see the event that it
+            // published, and remove the timer. That works only if the timer is added first.
+            Part::Timer(sequence, stored) => self.timers.update_from_event(*sequence, stored),
         }
+        Ok(())
     }
 
     /// Adds or replaces a [note](crate::Stream::save_note).

@@ -144,17 +144,6 @@ impl PartialEq for Source {
 
 impl Eq for Source {}
 
-/// Returns a problem if the ring's size is set, and isn't a power of two.
-fn ring_problem(ring: Option<usize>) -> Option<Problem> {
-    let ring = ring?;
-    if ring.is_power_of_two() {
-        return None;
-    }
-    // The upper bound keeps `next_power_of_two` from overflowing.
-    let help = format!("choose a power of two, such as {}", ring.clamp(1, 1 << 40).next_power_of_two());
-    Some(Problem::new(format!("a ring can't have {ring} slots")).at("/ring").help(help))
-}
-
 /// Returns a problem if the table with the JSON pointer `table` sets a priority that doesn't exist.
 fn priority_problem(table: &str, priority: Option<u8>) -> Option<Problem> {
     let priority = priority?;
@@ -163,38 +152,6 @@ fn priority_problem(table: &str, priority: Option<u8>) -> Option<Problem> {
     }
     let problem = Problem::new(format!("there is no real-time priority {priority}"));
     Some(problem.at(format!("{table}/priority")).help("choose 1 to 99"))
-}
-
-/// Returns a problem if the table with the JSON pointer `table` allows no attempt.
-fn attempts_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
-    if agent.attempts != Some(0) {
-        return None;
-    }
-    let problem = Problem::new("a message needs at least one attempt");
-    Some(problem.at(format!("{table}/attempts")).help("choose 1 or more"))
-}
-
-/// Returns a problem if the table with the JSON pointer `table` sets both pauses, and the shortest pause is
-/// longer than the longest.
-fn backoff_problem(table: &str, agent: &AgentConfig) -> Option<Problem> {
-    let shortest = agent.min_backoff?;
-    let longest = agent.max_backoff?;
-    if shortest <= longest {
-        return None;
-    }
-    let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
-    Some(Problem::new(text).at(format!("{table}/max_backoff")).help("swap them"))
-}
-
-/// Returns a problem if the segment size is set, and isn't a multiple of 4 KiB from 4 KiB to 1 GiB.
-fn segment_size_problem(size: Option<ByteSize>) -> Option<Problem> {
-    let ByteSize(bytes) = size?;
-    let (page_bytes, max_bytes) = (4 << 10, 1 << 30);
-    if (page_bytes..=max_bytes).contains(&bytes) && bytes.is_multiple_of(page_bytes) {
-        return None;
-    }
-    let problem = Problem::new(format!("the segment size can't be {}", ByteSize(bytes)));
-    Some(problem.at("/stream/segment_size").help("choose a multiple of 4 KiB, up to 1 GiB"))
 }
 
 impl EngineConfig {
@@ -248,16 +205,36 @@ impl EngineConfig {
         let top_level = "";
 
         let mut problems = Vec::new();
-        problems.extend(ring_problem(self.ring));
+        if let Some(ring) = self.ring
+            && !ring.is_power_of_two()
+        {
+            // The upper bound keeps `next_power_of_two` from overflowing.
+            let help =
+                format!("choose a power of two, such as {}", ring.clamp(1, 1 << 40).next_power_of_two());
+            problems.push(Problem::new(format!("a ring can't have {ring} slots")).at("/ring").help(help));
+        }
         problems.extend(priority_problem(top_level, self.priority));
         for (table, agent) in &tables {
             problems.extend(priority_problem(table, agent.priority));
         }
         for (table, agent) in &tables {
-            problems.extend(attempts_problem(table, agent));
-            problems.extend(backoff_problem(table, agent));
+            if agent.attempts == Some(0) {
+                let problem = Problem::new("a message needs at least one attempt");
+                problems.push(problem.at(format!("{table}/attempts")).help("choose 1 or more"));
+            }
+            if let Some((shortest, longest)) = agent.min_backoff.zip(agent.max_backoff)
+                && shortest > longest
+            {
+                let text = format!("`max_backoff` ({longest}) is shorter than `min_backoff` ({shortest})");
+                problems.push(Problem::new(text).at(format!("{table}/max_backoff")).help("swap them"));
+            }
         }
-        problems.extend(segment_size_problem(self.stream.segment_size));
+        if let Some(size @ ByteSize(bytes)) = self.stream.segment_size
+            && !((1..=1 << 30).contains(&bytes) && bytes.is_multiple_of(4 << 10))
+        {
+            let problem = Problem::new(format!("the segment size can't be {size}"));
+            problems.push(problem.at("/stream/segment_size").help("choose a multiple of 4 KiB, up to 1 GiB"));
+        }
         self.fail_if_any(problems)
     }
 

@@ -65,17 +65,11 @@ impl Consumer {
     /// found yet.
     pub(super) fn skip_to_key_candidate(&mut self) -> Result<bool, ConsumeError> {
         let limit = self.limit();
-        let can_use_index = self.search_index_if_useful(limit)?;
-        if !can_use_index {
+        if !self.search_index_if_useful(limit)? {
             // Without the index, any event may have the key, so stay at the next one.
             return Ok(true);
         }
-        self.skip_to_hit(limit)
-    }
 
-    /// Moves to the next hit, and loads that event. Returns false if there is no hit below `limit`, after
-    /// skipping the events that are known to lack the key.
-    fn skip_to_hit(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
         let Some(filter) = &mut self.key_filter else { return Ok(true) };
         let Some(hit) = filter.hits.front().copied() else {
             // No hit is left, so no event below `searched_until` has the key.
@@ -105,11 +99,8 @@ impl Consumer {
             return Ok(true);
         }
         // Checking the keys of events in memory is faster than searching the index.
-        if self.has_next_in_memory() {
-            return Ok(false);
-        }
-        // An earlier search has shown that the index lacks these events.
-        if self.next < filter.unindexed_until {
+        // And an earlier search has shown that the index lacks the events below `unindexed_until`.
+        if self.has_next_in_memory() || self.next < filter.unindexed_until {
             return Ok(false);
         }
         self.look_up_hits(limit)

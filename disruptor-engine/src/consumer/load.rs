@@ -63,7 +63,10 @@ impl Consumer {
             return Err(ConsumeError::Closed { sequence });
         }
         if let Err(error) = read_result {
-            self.note_read_error(&error);
+            self.file_reader = None;
+            if let ConsumeError::Stream(error) = &error {
+                self.core.findings().report_if_damage(error);
+            }
             return Err(error);
         }
         // The files can be read, but they end before the event, as they do after a truncation. `Closed` is
@@ -83,22 +86,10 @@ impl Consumer {
         self.read_batch()
     }
 
-    fn note_read_error(&mut self, error: &ConsumeError) {
-        self.file_reader = None;
-        if let ConsumeError::Stream(error) = error {
-            self.core.findings().report_if_damage(error);
-        }
-    }
-
     /// Undoes `go_live`, if the consumer is so far behind that it reads from the files anyway. The stream
     /// then needn't keep new batches in memory for this consumer.
     fn stop_being_live_if_far_behind(&mut self) {
-        if !self.is_live {
-            return;
-        }
-        let lag = self.readable_end() - self.next;
-        let queue_capacity = self.core.options.ring as Sequence;
-        if lag > queue_capacity {
+        if self.is_live && self.readable_end() - self.next > self.core.options.ring as Sequence {
             self.is_live = false;
             self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
         }

@@ -162,8 +162,7 @@ impl Consumer {
         consumer.may_use_fast_path = false;
         consumer.resolve_start()?;
         let named = consumer.named.as_ref().expect("it has a name");
-        let is_first_start = named.position().is_none();
-        if is_first_start {
+        if named.position().is_none() {
             // `Counts` tallies the events by outcome, and must add up to the position. This consumer never
             // sees the events before its start, so count them as expired. A negative start counts as 0.
             let expired = u64::try_from(consumer.next).unwrap_or(0);
@@ -257,8 +256,7 @@ impl Consumer {
             if !self.wait_async().await? {
                 return Ok(None);
             }
-            let has_event = self.fetch_or_skip()?;
-            if has_event {
+            if self.fetch_or_skip()? {
                 return self.current().map(Some);
             }
         }
@@ -302,8 +300,7 @@ impl Consumer {
             if !self.may_read_next() && !wait(self) {
                 return Ok(false);
             }
-            let has_event = self.fetch_or_skip()?;
-            if has_event {
+            if self.fetch_or_skip()? {
                 return Ok(true);
             }
         }
@@ -409,8 +406,7 @@ impl Consumer {
     /// or no more events will arrive.
     pub(crate) fn wait(&mut self, deadline: Option<Instant>) -> bool {
         self.go_live();
-        let result_before_deadline = self.core.signal.wait(deadline, || self.wait_result(self.next));
-        result_before_deadline.unwrap_or(false)
+        self.core.signal.wait(deadline, || self.wait_result(self.next)).unwrap_or(false)
     }
 
     /// Moves on in the stream, and returns true if the consumer now has an event to deliver. Returns false if
@@ -471,14 +467,12 @@ impl Consumer {
     /// `confirms_by_hand`, confirming is the user's job, but the user never sees these events.
     fn confirm_skipped(&mut self, first_skipped: Sequence) -> Result<(), ConsumeError> {
         // `done` confirms all earlier events too, so call it only if the user has confirmed those already.
-        if self.confirms_by_hand && self.has_confirmed_up_to(first_skipped) {
+        if self.confirms_by_hand
+            && self.named.as_ref().is_some_and(|named| named.position() == Some(first_skipped))
+        {
             self.done()?;
         }
         Ok(())
-    }
-
-    fn has_confirmed_up_to(&self, end: Sequence) -> bool {
-        self.named.as_ref().is_some_and(|named| named.position() == Some(end))
     }
 
     /// Returns the event that [`next`](Self::next) has returned last.

@@ -67,8 +67,7 @@ impl Consumer {
         if let Some(named) = &self.named {
             named.store()?;
             self.position_stored_at = Instant::now();
-            let is_pruning_due = lock(&named.exceptions).is_pruning_due();
-            if is_pruning_due {
+            if lock(&named.exceptions).is_pruning_due() {
                 self.prune_expired_outcomes(named)?;
             }
             // A restart resumes at the stored position, so retention may now be able to remove more events.

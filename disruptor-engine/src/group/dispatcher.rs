@@ -480,8 +480,7 @@ impl Dispatcher {
         report: Report<'_>,
     ) -> bool {
         let Some(&Entry { key, state }) = self.open.get(&sequence) else { return false };
-        let was_delivered = state.deliveries > 0;
-        if !was_delivered {
+        if state.deliveries == 0 {
             return false;
         }
         // A report that names no lease is assumed to come from the worker that has the event.
@@ -492,10 +491,9 @@ impl Dispatcher {
                 true
             }
             // Another worker has the event by now, so only an ack counts.
-            Phase::Leased { .. } => match report {
-                Report::Ack => self.acknowledge_late(sequence, key, state),
-                Report::Extend { .. } | Report::Nack { .. } | Report::Reject { .. } => false,
-            },
+            Phase::Leased { .. } => {
+                matches!(report, Report::Ack) && self.acknowledge_late(sequence, key, state)
+            }
             Phase::Waiting | Phase::Delayed { .. } => self.report_after_lease(sequence, state, report),
             Phase::Failed => false,
         }

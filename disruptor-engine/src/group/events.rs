@@ -58,8 +58,7 @@ impl Letters {
         // Index the letters that were written since the last call.
         letters.read(self.next_letter, |letter| {
             self.next_letter = letter.number + 1;
-            let is_from_this_group = letter.consumer == self.name_in_letters;
-            if is_from_this_group {
+            if letter.consumer == self.name_in_letters {
                 self.newest_letter_by_event.insert(letter.event.sequence, letter.number);
             }
         })?;
@@ -166,8 +165,9 @@ impl Events {
         if let Err(error) = load_nearby(&mut self.rereader, sequence) {
             // A user can retry a dead letter even after retention has removed its event from the stream. In
             // that case, use the copy of the event that the dead letter contains.
-            let is_gone = matches!(error, ConsumeError::Gone { .. });
-            if is_gone && self.letters.load_copy(&self.rereader.core, sequence)? {
+            if matches!(error, ConsumeError::Gone { .. })
+                && self.letters.load_copy(&self.rereader.core, sequence)?
+            {
                 return Ok(&self.letters.batch);
             }
             return Err(error);
@@ -220,18 +220,15 @@ impl Events {
     /// Drops batches until the cache is within its limit, and the memory for it is reserved.
     fn trim_cache(&mut self) {
         loop {
-            if self.cached_bytes <= MAX_CACHE_BYTES && self.try_reserve_cached_bytes() {
+            if self.cached_bytes <= MAX_CACHE_BYTES
+                && self.memory.try_resize(self.cached_bytes.next_multiple_of(RESERVATION_STEP_BYTES))
+            {
                 return;
             }
             // Drop the newest batch, because the oldest events are delivered first.
             let Some((_, newest)) = self.batches_by_end.pop_last() else { return };
             self.cached_bytes -= newest.held_bytes();
         }
-    }
-
-    /// Adjusts the reservation to the cached bytes. Returns false if the memory budget has no room for them.
-    fn try_reserve_cached_bytes(&mut self) -> bool {
-        self.memory.try_resize(self.cached_bytes.next_multiple_of(RESERVATION_STEP_BYTES))
     }
 
     /// Drops the batches that end at or before `position`. The group has finished all events below it.

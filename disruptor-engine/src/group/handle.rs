@@ -227,12 +227,8 @@ impl Group {
         // keys until the lease expires.
         let must_correct_save =
             pull.version_with_declined.is_some_and(|version| self.0.may_have_saved(version));
-        if !must_save_delivery && !must_correct_save {
-            return Ok(pulled);
-        }
-        if let Err(error) = self.0.commit() {
-            self.undo(&pulled);
-            return Err(error);
+        if must_save_delivery || must_correct_save {
+            self.0.commit().inspect_err(|_| self.undo(&pulled))?;
         }
         Ok(pulled)
     }
@@ -280,11 +276,10 @@ impl Group {
         // `offer` can fail after it has leased some events. So handle `offers` first, and check
         // `leasing_result` only at the end.
         let declined = choose_among(offers, choose, &mut pull.taken);
-        let is_first_decline = declined.has_events() && pull.version_with_declined.is_none();
-        if is_first_decline {
-            // The group's state has shown the declined events as leased since `version_after_leasing`.
-            // Another thread may have saved that state. `pull_with` then saves again, to correct the file.
-            pull.version_with_declined = Some(version_after_leasing);
+        // The group's state has shown the declined events as leased since `version_after_leasing`.
+        // Another thread may have saved that state. `pull_with` then saves again, to correct the file.
+        if declined.has_events() {
+            pull.version_with_declined.get_or_insert(version_after_leasing);
         }
         if let Some(lease) = pull.lease {
             self.0.take_back(lease, &declined.undelivered);
@@ -426,10 +421,7 @@ impl Group {
         let unknown = || GroupError::invalid(format!("there is no dead letter {number}"));
         let letters = DeadLetters::existing(&self.0.core)?.ok_or_else(unknown)?;
         let retry = |letter: &DeadLetter<'_>| self.0.change_durably(|state| state.retry(letter));
-        match letters.get(number, retry)? {
-            Some(retry_result) => retry_result,
-            None => Err(unknown()),
-        }
+        letters.get(number, retry)?.ok_or_else(unknown)?
     }
 
     /// Moves the group to an earlier or a later event. All leases end, and every event from `start` on is

@@ -77,16 +77,14 @@ pub(crate) fn with_group_unloaded<T>(core: &StreamCore, consumer: &str, change: 
 pub(crate) fn roll_back_in_memory(core: &Arc<StreamCore>, group: &Named, end: Sequence) {
     let mut loaded = lock(&core.groups);
     let name = &group.name[GROUP_PREFIX.len()..];
-    let roll_back_to = Some(end);
     // If this fails, the next attempt to load the group reports the error.
-    let _ = load(core, &mut loaded, name, roll_back_to);
+    let _ = load(core, &mut loaded, name, Some(end));
 }
 
 /// Returns the sequence below which a group may read. The events must be committed and, if the group comes
 /// after an `upstream` consumer, that consumer must have handled them.
 fn read_limit(core: &StreamCore, upstream: Option<&Named>) -> Sequence {
-    let Some(upstream) = upstream else { return core.signal.committed() };
-    let handled_upstream = upstream.position().unwrap_or(0);
+    let handled_upstream = upstream.map_or(Sequence::MAX, |upstream| upstream.position().unwrap_or(0));
     handled_upstream.min(core.signal.committed())
 }
 
@@ -134,8 +132,7 @@ fn has_dead_letters(core: &StreamCore, name: &str) -> Result<bool, ConsumeError>
     let Some(letters) = DeadLetters::existing(core)? else { return Ok(false) };
     let mut is_found = false;
     letters.read_while(0, |letter| {
-        let group_of_letter = letter.consumer.strip_prefix(GROUP_STAGE_PREFIX);
-        is_found = group_of_letter == Some(name);
+        is_found = letter.consumer.strip_prefix(GROUP_STAGE_PREFIX) == Some(name);
         !is_found
     })?;
     Ok(is_found)
@@ -259,8 +256,7 @@ impl Stream {
         options: &GroupOptions,
         start: Start,
     ) -> Result<Group, GroupError> {
-        let keep_options = |_: &mut GroupState| {};
-        self.load_or_add_group(name, options, start, keep_options)
+        self.load_or_add_group(name, options, start, |_| {})
     }
 
     /// Loads a group, or adds one with these options and this start. Then applies `change`, and saves the

@@ -59,9 +59,8 @@ pub(crate) fn load(consumers: &Consumers, named: &Named) -> Result<Option<(Seque
 pub(crate) fn roll_back(consumers: &Consumers, group: &Named, end: Sequence) -> Result<(), Error> {
     let (saved_end, state) = match load(consumers, group) {
         Ok(Some(saved)) => saved,
-        Ok(None) => return Ok(()),
         // The group reports its damage when it is loaded.
-        Err(Error::Damaged { .. }) => return Ok(()),
+        Ok(None) | Err(Error::Damaged { .. }) => return Ok(()),
         Err(error) => return Err(error),
     };
     if let Some(rolled_back) = stored::rolled_back(&state, saved_end, end) {

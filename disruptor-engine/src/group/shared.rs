@@ -83,9 +83,9 @@ impl Summary {
         self.next_due = figures.next_due;
         self.info.position = state.position();
         self.info.counts = state.dispatcher.counts;
-        self.info.lag = figures.open.lag;
-        self.info.pending = figures.open.pending;
-        self.info.waiting = figures.open.waiting;
+        self.info.lag = figures.lag;
+        self.info.pending = figures.pending;
+        self.info.waiting = figures.waiting;
     }
 
     fn has_expired(&self) -> bool {
@@ -104,11 +104,7 @@ impl Summary {
 
 /// Whether the deadline `new` comes before `old`. `None` stands for never.
 fn is_earlier(new: Option<Instant>, old: Option<Instant>) -> bool {
-    match (new, old) {
-        (Some(new), Some(old)) => new < old,
-        (Some(_), None) => true,
-        (None, _) => false,
-    }
+    new.is_some_and(|new| old.is_none_or(|old| new < old))
 }
 
 /// The figures of a summary that are computed before it is locked.
@@ -116,15 +112,28 @@ struct Figures {
     has_ready: bool,
     has_room: bool,
     next_due: Option<Instant>,
-    open: OpenCounts,
+    // These count the open events, as the fields of `GroupInfo` do.
+    lag: u64,
+    pending: u64,
+    waiting: u64,
 }
 
 impl Figures {
     fn of(state: &GroupState) -> Self {
         // A pull may also get an event from the group's files that isn't in the dispatcher yet.
         let has_ready = state.dispatcher.first_ready().is_some() || !state.not_in_dispatcher.is_empty();
-        let open = count_open(state, has_ready);
-        Self { has_ready, has_room: state.has_room(), next_due: state.next_due(), open }
+        let tally = state.dispatcher.tally();
+        let open = (state.dispatcher.open_events() + state.not_in_dispatcher.len()) as u64;
+        // An event that was acknowledged after a second worker got it is still open, but no longer lag.
+        let lag = open - tally.acked_late;
+        let phases = state.not_in_dispatcher.iter().map(|(_, event)| event.phase);
+        let pending = tally.leased
+            + phases.filter(|phase| matches!(phase, Phase::Leased { is_acked_late: false, .. })).count()
+                as u64;
+        // If no event can be pulled now, all may be queued behind a delayed event with the same key. They
+        // then don't count as waiting for a worker.
+        let waiting = if tally.delayed > 0 && !has_ready { 0 } else { lag - tally.delayed - pending };
+        Self { has_ready, has_room: state.has_room(), next_due: state.next_due(), lag, pending, waiting }
     }
 }
 
@@ -164,37 +173,6 @@ impl SavedFrontier {
         }
         Some(Self { term: state.term.id, frontier: state.dispatcher.frontier })
     }
-}
-
-/// A group's open events, counted as in the fields of `GroupInfo` with the same names.
-struct OpenCounts {
-    lag: u64,
-    pending: u64,
-    waiting: u64,
-}
-
-/// Counts the events that the group has read and not finished. `has_ready` says whether a pull may get one of
-/// them now.
-fn count_open(state: &GroupState, has_ready: bool) -> OpenCounts {
-    let tally = state.dispatcher.tally();
-    let open = (state.dispatcher.open_events() + state.not_in_dispatcher.len()) as u64;
-    // A worker may acknowledge an event after a second worker has got it. The event then still counts in
-    // `open`, but not in `lag`.
-    let lag = open - tally.acked_late;
-    let pending = tally.leased + count_leased_not_in_dispatcher(state);
-    if tally.delayed > 0 && !has_ready {
-        // No event can be pulled now. The events may all be queued behind a delayed event with the same key,
-        // so don't count them as `waiting` for a worker.
-        return OpenCounts { lag, pending, waiting: 0 };
-    }
-    // An event of the lag is either with a worker, or delayed, or waiting for a worker.
-    OpenCounts { lag, pending, waiting: lag - tally.delayed - pending }
-}
-
-/// Counts the events in `state.not_in_dispatcher` that are with a worker, and not acknowledged.
-fn count_leased_not_in_dispatcher(state: &GroupState) -> u64 {
-    let phases = state.not_in_dispatcher.iter().map(|(_, event)| event.phase);
-    phases.filter(|phase| matches!(phase, Phase::Leased { is_acked_late: false, .. })).count() as u64
 }
 
 /// Returns the range of the offered events, if they are consecutive first deliveries without keys.
@@ -450,8 +428,7 @@ impl Shared {
     fn save(&self) -> Result<(), GroupError> {
         // One thread saves at a time. Its write covers the changes of all threads that were waiting, so those
         // threads needn't write.
-        let must_write = self.begin_save();
-        if !must_write {
+        if !self.begin_save() {
             return Ok(());
         }
         let version = self.write_state().inspect_err(|error| self.end_failed_save(error))?;
@@ -469,8 +446,7 @@ impl Shared {
         // The disk may have the old or the new state. Drop the tracked changes, so that the next save writes
         // the whole state.
         lock(&self.state).dispatcher.changes = None;
-        let written_version = None;
-        self.end_save(written_version);
+        self.end_save(None);
         if matches!(error, GroupError::Stream(_)) {
             lock(&self.summary).info.problem = Some(error.to_string());
         }
@@ -498,10 +474,8 @@ impl Shared {
         if let Some(version) = written_version {
             saving.version_on_disk = version;
         }
-        let must_store_position = match saving.stored_position {
-            Some(stored) => stored.checked_at.elapsed() >= POSITION_INTERVAL,
-            None => true,
-        };
+        let must_store_position =
+            saving.stored_position.is_none_or(|stored| stored.checked_at.elapsed() >= POSITION_INTERVAL);
         drop(saving);
         self.save_ended.notify_all();
         must_store_position
@@ -535,8 +509,7 @@ impl Shared {
 
     /// Makes retention keep the events from `position` on. Call this before saving a state that needs them.
     fn retain_events_from(&self, position: Sequence) -> Result<(), Error> {
-        let are_retained = self.named.position().is_some_and(|first_kept| first_kept <= position);
-        if are_retained {
+        if self.named.position().is_some_and(|first_kept| first_kept <= position) {
             return Ok(());
         }
         // `self.named` has no position yet, or the group was rewound. Store the position at once, so that the
@@ -557,11 +530,8 @@ impl Shared {
         if is_unchanged {
             return Ok(());
         }
-        if let Err(error) = self.named.store() {
-            // Forget the position, so that the next call stores it again.
-            lock(&self.saving).stored_position = None;
-            return Err(error);
-        }
+        // After a failure, forget the position, so that the next call stores it again.
+        self.named.store().inspect_err(|_| lock(&self.saving).stored_position = None)?;
         self.core.update_retention();
         Ok(())
     }

@@ -66,11 +66,9 @@ pub(super) struct Head {
 
 /// Adds `term` to `sealed_terms`. Afterwards, their leases count only for events below `end`.
 pub(super) fn seal(sealed_terms: &mut Vec<SealedTerm>, term: LeaseTerm, end: Sequence) {
-    let is_sealed = sealed_terms.iter().any(|sealed| sealed.id == term.id);
-    if !is_sealed {
-        // Make room by dropping the oldest terms. Their leases then no longer count.
-        let count_with_new_term = sealed_terms.len() + 1;
-        let surplus = count_with_new_term.saturating_sub(MAX_SEALED_TERMS);
+    // Make room by dropping the oldest terms. Their leases then no longer count.
+    if sealed_terms.iter().all(|sealed| sealed.id != term.id) {
+        let surplus = sealed_terms.len().saturating_sub(MAX_SEALED_TERMS - 1);
         sealed_terms.drain(..surplus);
         sealed_terms.push(SealedTerm { id: term.id, end });
     }
@@ -141,35 +139,24 @@ impl Encoder {
         let gap = events.start.abs_diff(self.previous_end);
         let length = events.end.abs_diff(events.start);
         self.previous_end = events.end;
-        match self.index_of(state) {
-            Some(index) => {
-                put(&mut self.bytes, [gap, length, index]);
-                self.previous_state = Some((state, index));
-            }
-            None => self.put_range_with_new_state(gap, length, state),
-        }
-    }
 
-    fn index_of(&self, state: State) -> Option<u64> {
-        match self.previous_state {
-            // Neighbouring ranges often have the same state, which then needn't be looked up.
+        // Neighbouring ranges often have the same state, which then needn't be looked up.
+        let known_index = match self.previous_state {
             Some((previous, index)) if previous == state => Some(index),
             _ => self.indexes.get(&state).copied(),
+        };
+        // `state_fields` has no place for the number of a retried dead letter, so an extension holds it.
+        if known_index.is_none()
+            && let Some(letter) = state.retry_of
+        {
+            self.put_extension(RETRY, [letter.into(), 0]);
         }
-    }
-
-    /// Appends a range, followed by its state, which gets a new index.
-    fn put_range_with_new_state(&mut self, gap: u64, length: u64, state: State) {
-        // If the events are retries of a dead letter, its number must be stored too. `state_fields` has no
-        // place for it, so an extra record before the range holds it.
-        if let Some(letter) = state.retry_of {
-            let unused = 0;
-            self.put_extension(RETRY, [letter.into(), unused]);
-        }
-        let index = self.allot_index();
+        let index = known_index.unwrap_or_else(|| self.allot_index());
         put(&mut self.bytes, [gap, length, index]);
-        put(&mut self.bytes, state_fields(state, self.now));
-        self.indexes.insert(state, index);
+        if known_index.is_none() {
+            put(&mut self.bytes, state_fields(state, self.now));
+            self.indexes.insert(state, index);
+        }
         self.previous_state = Some((state, index));
     }
 
@@ -232,99 +219,39 @@ pub(super) fn decode(
     let (mut head, saved_at) = take_head(&mut bytes)?;
     // If the system clock has been set back, `elapsed` is 0, so that a lease never gains time.
     let elapsed = unix_millis(time).saturating_sub(saved_at);
-    let mut decoder = Decoder { rest: bytes, elapsed, frontier: head.frontier, ..Decoder::default() };
+    let mut states = Vec::new();
+    // The dead letter that the next new state retries.
+    let mut next_retry_of = None;
+    let mut previous_end: Sequence = 0;
     let mut open = Vec::new();
-    while !decoder.rest.is_empty() {
-        match decoder.take_part()? {
-            Part::Events(events, state) => {
-                let kept = events.start..events.end.min(end);
-                open.extend(kept.map(|sequence| (sequence, state)));
+    while !bytes.is_empty() {
+        let [gap, length, index] = take(&mut bytes)?;
+        // Each distinct state is stored once, and ranges refer to it by its index. An index just past the end
+        // means that a new state follows, or an extension if the range is empty.
+        if index == states.len() as u64 {
+            if length == 0 {
+                let [_, first_value, second_value, kind, _] = take(&mut bytes)?;
+                // An extension takes up an index, as a state does. Those of unknown kinds are skipped.
+                states.push(State::default());
+                match kind {
+                    SEALED_TERM => head
+                        .sealed_terms
+                        .push(SealedTerm { id: first_value, end: second_value.try_into().ok()? }),
+                    RETRY => next_retry_of = Some(first_value.try_into().ok()?),
+                    _ => {}
+                }
+                continue;
             }
-            Part::SealedTerm(term) => head.sealed_terms.push(term),
-            Part::OtherExtension => {}
+            states.push(take_state(&mut bytes, elapsed, next_retry_of.take())?);
         }
+        let state = *states.get(usize::try_from(index).ok()?)?;
+        let first = previous_end.checked_add_unsigned(gap)?;
+        // A valid range has only events that the group has read.
+        previous_end = first.checked_add_unsigned(length).filter(|end| *end <= head.frontier)?;
+        open.extend((first..previous_end.min(end)).map(|sequence| (sequence, state)));
     }
     head.frontier = head.frontier.min(end);
     Some((head, open))
-}
-
-/// One of the parts that follow the head.
-enum Part {
-    /// Consecutive open events with equal states.
-    Events(Range<Sequence>, State),
-    SealedTerm(SealedTerm),
-    /// An extension that is unknown, or that only the `Decoder` needs.
-    OtherExtension,
-}
-
-/// Reads what an `Encoder` wrote. Its methods return `None` if the bytes are malformed.
-#[derive(Default)]
-struct Decoder<'a> {
-    rest: &'a [u8],
-    /// The time since the save.
-    elapsed: Millis,
-    /// The saved frontier. No range may end after it.
-    frontier: Sequence,
-    /// The states that have been read, by their indexes.
-    states: Vec<State>,
-    /// The `retry_of` of the next new state, if an extension has given it.
-    next_retry_of: Option<u32>,
-    /// The sequence after the previous range.
-    previous_end: Sequence,
-}
-
-impl Decoder<'_> {
-    fn take_part(&mut self) -> Option<Part> {
-        let [gap, length, index] = take(&mut self.rest)?;
-        // Each distinct state is stored once, and ranges refer to it by its `index` in `self.states`. An
-        // index just past the end means that a new state follows.
-        let has_new_state = index == self.states.len() as u64;
-        if has_new_state {
-            // An empty range with a new state stands for an extension.
-            if length == 0 {
-                return self.take_extension();
-            }
-            let state = take_state(&mut self.rest, self.elapsed, self.next_retry_of.take())?;
-            self.states.push(state);
-        }
-        let state = *self.states.get(usize::try_from(index).ok()?)?;
-        let events = self.next_range(gap, length)?;
-        Some(Part::Events(events, state))
-    }
-
-    /// An extension is laid out like the five fields of an event's state, and leaves two of them unused.
-    fn take_extension(&mut self) -> Option<Part> {
-        let [_, first_value, second_value, kind, _] = take(&mut self.rest)?;
-        // An extension uses up an index, as a state does. This placeholder keeps later states at their
-        // indexes.
-        self.states.push(State::default());
-        match kind {
-            SEALED_TERM => {
-                let end = Sequence::try_from(second_value).ok()?;
-                Some(Part::SealedTerm(SealedTerm { id: first_value, end }))
-            }
-            RETRY => {
-                // The events of the next new state are retries of this dead letter.
-                let dead_letter_number = u32::try_from(first_value).ok()?;
-                self.next_retry_of = Some(dead_letter_number);
-                Some(Part::OtherExtension)
-            }
-            // Skip a kind that only a later version knows.
-            _ => Some(Part::OtherExtension),
-        }
-    }
-
-    /// Moves on to the range of `length` events that begins `gap` events after the previous range. A valid
-    /// range has only events that the group has read, so this returns `None` if it goes past `frontier`.
-    fn next_range(&mut self, gap: u64, length: u64) -> Option<Range<Sequence>> {
-        let first = self.previous_end.checked_add_unsigned(gap)?;
-        let end = first.checked_add_unsigned(length)?;
-        if end > self.frontier {
-            return None;
-        }
-        self.previous_end = end;
-        Some(first..end)
-    }
 }
 
 /// Reads what `put_head` wrote. Returns the head, and the time of the save in milliseconds since 1970.
@@ -459,8 +386,7 @@ pub(crate) fn with_leases_ended(bytes: &[u8], end: Sequence) -> Option<Vec<u8>> 
         state.phase = if is_acked_late {
             // An earlier worker has acknowledged the event, so it must not be delivered again. Let the lease
             // expire now, which makes the dispatcher finish the event.
-            let no_time_left = 0;
-            Phase::Leased { lease, until: no_time_left, is_acked_late }
+            Phase::Leased { lease, until: 0, is_acked_late }
         } else {
             Phase::Waiting
         };

@@ -123,10 +123,6 @@ impl Cursor {
     }
 }
 
-fn damaged() -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, "its checksum is wrong")
-}
-
 impl IndexFile {
     pub(super) fn path(&self, directory: &Path) -> PathBuf {
         directory.join(format!("{:020}-{:020}.run", self.first, self.end))
@@ -207,12 +203,8 @@ impl IndexFile {
             writer.file.flush()?;
             fs::rename(&unfinished, self.path(directory))
         };
-        let result = write_and_rename();
-        if result.is_err() {
-            // The disk may be full, and the journal needs the space.
-            let _ = fs::remove_file(&unfinished);
-        }
-        result
+        // The disk may be full, and the journal needs the space.
+        write_and_rename().inspect_err(|_| _ = fs::remove_file(&unfinished))
     }
 
     /// Writes one file that replaces consecutive files of a segment. This holds one page of each file in
@@ -248,11 +240,9 @@ impl IndexFile {
 fn merge_entries(readers: &mut [IndexReader], first: Sequence, writer: &mut IndexWriter) -> io::Result<()> {
     let mut cursors = Vec::new();
     for source in 0..readers.len() {
-        if let Some(at_first_entry) = Cursor::read(readers, source, 0, first)? {
-            cursors.push(at_first_entry);
-        }
+        cursors.extend(Cursor::read(readers, source, 0, first)?);
     }
-    while let Some(least) = index_of_least(&cursors) {
+    while let Some(least) = (0..cursors.len()).min_by_key(|index| cursors[*index].entry.order()) {
         let cursor = cursors[least];
         writer.add_entry(cursor.entry)?;
         if let Some(next) = Cursor::read(readers, cursor.source, cursor.index + 1, first)? {
@@ -262,10 +252,6 @@ fn merge_entries(readers: &mut [IndexReader], first: Sequence, writer: &mut Inde
         }
     }
     Ok(())
-}
-
-fn index_of_least(cursors: &[Cursor]) -> Option<usize> {
-    (0..cursors.len()).min_by_key(|index| cursors[*index].entry.order())
 }
 
 /// `first` is the first sequence of the merged file.
@@ -355,7 +341,7 @@ impl IndexReader {
         self.file.read_exact_at(&mut self.page_bytes, page_offset)?;
         let (records, checksum) = self.page_bytes.split_at(length);
         if checksum != IndexFile::page_checksum(&self.head, page, records) {
-            return Err(damaged());
+            return Err(io::Error::new(ErrorKind::InvalidData, "its checksum is wrong"));
         }
         self.cached_page = Some(page);
         Ok(())

@@ -110,12 +110,9 @@ fn frame_checksum(tail: &Tail, index_file: &IndexFile) -> Result<Option<u32>, Er
 fn matches_journal(index_file: &IndexFile, tail: &Tail, first: Sequence) -> Result<bool, Error> {
     let is_within_journal =
         first <= index_file.first && index_file.first < index_file.end && index_file.end <= tail.durable();
-    if !is_within_journal {
-        return Ok(false);
-    }
     // A journal only grows at its end. So if the file's last frame is unchanged, the file's earlier events
     // are too.
-    Ok(frame_checksum(tail, index_file)? == Some(index_file.frame_checksum))
+    Ok(is_within_journal && frame_checksum(tail, index_file)? == Some(index_file.frame_checksum))
 }
 
 /// Returns the files in `directory` that match the journal, and removes the others. A file that can't be
@@ -149,8 +146,7 @@ fn remove_overlaps(directory: &Path, mut files: Vec<IndexFile>) -> Vec<IndexFile
     files.sort_unstable_by_key(|index_file| (index_file.first, std::cmp::Reverse(index_file.end)));
     let mut kept: Vec<IndexFile> = Vec::new();
     for index_file in files {
-        let overlaps = kept.last().is_some_and(|previous| index_file.first < previous.end);
-        if overlaps {
+        if kept.last().is_some_and(|previous| index_file.first < previous.end) {
             let _ = fs::remove_file(index_file.path(directory));
         } else {
             kept.push(index_file);
@@ -202,8 +198,7 @@ impl Index {
         }
         // Retention removes the oldest segment first, so it is enough to check that one.
         let oldest_file = self.files.first().unwrap_or(&self.buffer);
-        let is_segment_removed = tail.open_segment(oldest_file.segment)?.is_none();
-        Ok(is_segment_removed)
+        Ok(tail.open_segment(oldest_file.segment)?.is_none())
     }
 
     /// Indexes some more events below `limit`. It may stop earlier, to limit the work of one call.
@@ -221,7 +216,9 @@ impl Index {
         if write_result.is_err() {
             return Ok(write_result);
         }
-        self.reserve_buffer_memory();
+        let held = self.buffered_entries.capacity() * size_of::<Entry>()
+            + self.buffered_blocks.capacity() * size_of::<Block>();
+        self.reservation.resize(held);
         let has_filled_gap = self.end() == gap_end;
         // Once the gap is filled, `flush` also puts the files after the gap back into use.
         if self.is_full() || has_filled_gap {
@@ -246,8 +243,7 @@ impl Index {
             // `buffer.segment` is the segment of the last indexed event, so an empty index has none.
             let has_events = self.end() > self.first;
             if has_events && location.segment != self.buffer.segment {
-                let write_result = self.end_segment_and_add(tail, event.bytes, location);
-                return Ok(write_result);
+                return Ok(self.end_segment_and_add(tail, event.bytes, location));
             }
             self.add(event.bytes, location);
             bytes += event.bytes.len();
@@ -263,12 +259,6 @@ impl Index {
         self.merge_newest_segment()?;
         self.add(event, location);
         Ok(())
-    }
-
-    fn reserve_buffer_memory(&mut self) {
-        let held = self.buffered_entries.capacity() * size_of::<Entry>()
-            + self.buffered_blocks.capacity() * size_of::<Block>();
-        self.reservation.resize(held);
     }
 
     fn is_full(&self) -> bool {

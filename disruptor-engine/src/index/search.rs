@@ -168,12 +168,10 @@ pub(crate) struct HitReader {
 impl HitReader {
     /// Returns the stored event of a hit, which is read directly at its offset in the segment.
     pub(crate) fn read(&mut self, tail: &Tail, hit: &Hit) -> Result<&[u8], ConsumeError> {
-        let is_open = self.segment.as_ref().is_some_and(|segment| segment.number() == hit.segment);
-        if !is_open {
+        if self.segment.as_ref().is_none_or(|segment| segment.number() != hit.segment) {
             self.segment = tail.open_segment(hit.segment)?;
         }
-        let is_intact = self.read_from_segment(&hit.entry);
-        if !is_intact {
+        if !self.read_from_segment(&hit.entry) {
             // The direct read has failed, for example because the event was removed or is damaged. Read it by
             // its sequence instead, which returns either the event or the exact error.
             let sequence = hit.sequence;

@@ -299,27 +299,20 @@ impl Accounting {
         let mut min_ticket = 0;
         let mut skipped = 0;
         while skipped < MAX_SKIPPED_WAITERS {
-            let Some((ticket, resize)) = self.first_waiter_from(purpose, min_ticket) else { return };
+            let Some((&ticket, &(resize, _))) = self.waiters[purpose as usize].range(min_ticket..).next()
+            else {
+                return;
+            };
             min_ticket = ticket + 1;
             if self.has_room(resize) {
-                self.grant_ticket(ticket, resize);
+                self.update_counts(resize);
+                if let Some((_, waker)) = self.waiters[resize.purpose as usize].remove(&ticket) {
+                    self.granted.push(waker);
+                }
             } else {
                 // Later waiters may fit, because this one may be blocked only by what its own pipeline holds.
                 skipped += 1;
             }
-        }
-    }
-
-    fn first_waiter_from(&self, purpose: Use, min_ticket: u64) -> Option<(u64, Resize)> {
-        let (ticket, (resize, _)) = self.waiters[purpose as usize].range(min_ticket..).next()?;
-        Some((*ticket, *resize))
-    }
-
-    /// Counts a waiter's resize, and moves the waiter from its queue to those that must be woken.
-    fn grant_ticket(&mut self, ticket: u64, resize: Resize) {
-        self.update_counts(resize);
-        if let Some((_, waker)) = self.waiters[resize.purpose as usize].remove(&ticket) {
-            self.granted.push(waker);
         }
     }
 

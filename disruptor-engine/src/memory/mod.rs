@@ -130,7 +130,7 @@ impl Account {
     #[must_use]
     pub fn try_reserve(&self, purpose: Use, bytes: usize) -> Option<Reservation> {
         let mut reservation = self.empty(purpose);
-        if reservation.try_resize(bytes) { Some(reservation) } else { None }
+        reservation.try_resize(bytes).then_some(reservation)
     }
 
     /// Counts memory that is already allocated, even if the budget has no room for it.

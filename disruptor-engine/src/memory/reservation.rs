@@ -123,10 +123,7 @@ impl Growth<'_> {
         let resize = self.reservation.change_to(self.new_bytes);
         let ticket = self.reservation.account.budget.change_if_limited(|accounting| match self.ticket {
             None => accounting.grant_or_queue(resize, waker),
-            Some(ticket) => {
-                let is_still_queued = accounting.update_waker(resize.purpose, ticket, waker);
-                if is_still_queued { Some(ticket) } else { None }
-            }
+            Some(ticket) => accounting.update_waker(resize.purpose, ticket, waker).then_some(ticket),
         });
         // The outer `None` means that the budget is unlimited, which also counts as a grant.
         ticket.flatten()

@@ -168,7 +168,7 @@ impl Consumers {
     pub(crate) fn note_version(&self, name: &str) -> u64 {
         let by_name = self.read();
         let saves = by_name.get(name).map_or(0, |note| note.saves());
-        // Removing the note resets `saves` to 0. But `forget` then adds `saves + 1` to `removed_saves`.
+        // Removing the note resets `saves` to 0. But the removal adds `saves + 1` to `removed_saves`.
         // Relaxed: `removed_saves` changes only under the write lock of `by_name`.
         saves + self.removed_saves.load(Ordering::Relaxed)
     }
@@ -305,19 +305,15 @@ impl Consumers {
             // Another thread may still hold this consumer, and must find no saved state. For a consumer
             // group, `alternating` refers to the files of that state.
             *alternating = None;
-            self.forget(&removed);
+            let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
+            by_name.remove(&removed.name);
+            if !removed.is_part_of_group() {
+                // `note_version` and `mirrored_saves` add up how often states were saved, and must grow with
+                // every change. So carry this consumer's count over, and add one for the removal.
+                // Relaxed: `removed_saves` is read under the lock of `by_name`.
+                self.removed_saves.fetch_add(removed.saves() + 1, Ordering::Relaxed);
+            }
         }
         removal
-    }
-
-    fn forget(&self, removed: &Named) {
-        let mut by_name = self.by_name.write().unwrap_or_else(PoisonError::into_inner);
-        by_name.remove(&removed.name);
-        if !removed.is_part_of_group() {
-            // `note_version` and `mirrored_saves` add up how often states were saved, and must grow with
-            // every change. So carry this consumer's count over, and add one for the removal.
-            // Relaxed: `removed_saves` is read under the lock of `by_name`.
-            self.removed_saves.fetch_add(removed.saves() + 1, Ordering::Relaxed);
-        }
     }
 }

@@ -89,7 +89,7 @@ impl Fence {
             Locked::open(&path, File::options().create(true)).and_then(|file| file.0.write_all_at(&token, 0));
         // Go on even if the token wasn't written, because a full disk must not prevent the stream from
         // opening. Without a token, the consumers can write only while the stream is open.
-        let token = if written.is_ok() { Some(token) } else { None };
+        let token = written.is_ok().then_some(token);
         Self { path, access: RwLock::new(Access { is_open: true, token }) }
     }
 

@@ -40,12 +40,12 @@ impl LazyFile {
     /// after an error, the caller must write its data again.
     pub(super) fn sync(&mut self) -> Result<(), Error> {
         // A closed file has nothing to sync, because `close` keeps a file with unsynced writes open.
-        let Some(file) = &self.file else { return Ok(()) };
-        if !self.is_dirty {
-            return Ok(());
+        if let Some(file) = &self.file
+            && std::mem::take(&mut self.is_dirty)
+        {
+            files::sync(file, &self.path)?;
         }
-        self.is_dirty = false;
-        files::sync(file, &self.path)
+        Ok(())
     }
 
     /// Replaces the file atomically and durably, by renaming a new file over it.

@@ -113,14 +113,8 @@ impl ConsumerFiles {
         // write `OUTCOMES` even if it is empty, and keep `POSITION` away until the state is replaced.
         write_file(&directory.join(OUTCOMES), self.get(OUTCOMES).unwrap_or_default())?;
         remove_file(&directory.join(POSITION))?;
-        self.write_state(&directory)?;
-        write_file(&directory.join(POSITION), position)
-    }
-
-    /// Replaces the files of the saved state in a consumer's directory, and removes those that `self` lacks.
-    fn write_state(&self, directory: &Path) -> Result<(), Error> {
         // Remove the witness first, because the loop below may remove the snapshot on purpose.
-        files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", directory))?;
+        files::remove_witness(&directory.join(SNAPSHOT)).map_err(Error::io("change", &directory))?;
         for name in [SNAPSHOT, SLOTS[0], SLOTS[1]] {
             let path = directory.join(name);
             match self.get(name) {
@@ -128,7 +122,7 @@ impl ConsumerFiles {
                 None => remove_file(&path)?,
             }
         }
-        Ok(())
+        write_file(&directory.join(POSITION), position)
     }
 
     fn read_existing(directory: &Path, names: &[&str]) -> Result<Self, Error> {
@@ -152,8 +146,7 @@ impl ConsumerFiles {
     fn find_flaw(&self, directory: &Path) -> Option<Flaw> {
         let Some(position) = self.get(POSITION) else {
             // `POSITION` is created before `OUTCOMES`. So if `OUTCOMES` exists, `POSITION` has been lost.
-            let has_outcomes = self.get(OUTCOMES).is_some();
-            return if has_outcomes { Some(lost(directory, POSITION, "is missing")) } else { None };
+            return self.get(OUTCOMES).map(|_| lost(directory, POSITION, "is missing"));
         };
         if let Some(flaw) = self.find_flaw_in_outcomes(directory, position) {
             return Some(flaw);
@@ -164,7 +157,7 @@ impl ConsumerFiles {
         if let Some(flaw) = self.find_flaw_in_alternating(directory) {
             return Some(flaw);
         }
-        if record::has_lost_a_record(position) { Some(Flaw::Torn(directory.join(POSITION))) } else { None }
+        record::has_lost_a_record(position).then(|| Flaw::Torn(directory.join(POSITION)))
     }
 
     /// Returns a flaw if `OUTCOMES`, the file that lists rejected and dead-lettered events, has lost records.

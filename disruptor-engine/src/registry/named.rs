@@ -286,8 +286,7 @@ impl Named {
     /// Whether the saved state includes events from `end` on. A state that turns out to be damaged doesn't
     /// count, and is reported.
     pub(crate) fn has_state_beyond(&self, end: Sequence) -> bool {
-        let seems_beyond = self.state_end().is_some_and(|state_end| state_end > end);
-        if !seems_beyond {
+        if self.state_end().is_none_or(|state_end| state_end <= end) {
             return false;
         }
         // `state_end` may have been read without the rest of the state, which may be large. So verify the
@@ -295,7 +294,10 @@ impl Named {
         match self.verify_state() {
             Ok(()) => true,
             Err(damage @ Error::Damaged { .. }) => {
-                self.distrust_state(&damage);
+                // The state's true end is unknown, and 0 makes retention keep all events for a replay.
+                self.findings.report_if_damage(&damage);
+                // Relaxed: this value guards no other data.
+                self.state_end.store(0, Ordering::Relaxed);
                 false
             }
             // Any other error, such as a failed read, doesn't show damage. A later load may succeed, so trust
@@ -311,14 +313,6 @@ impl Named {
         } else {
             files::verify_checksummed(&self.snapshot_path()).map(drop)
         }
-    }
-
-    /// Reports that the saved state is damaged, and sets `state_end` to 0, as if the state included no
-    /// event. The true end is unknown, and 0 makes retention keep all events for a replay.
-    fn distrust_state(&self, damage: &Error) {
-        self.findings.report_if_damage(damage);
-        // Relaxed: this value guards no other data.
-        self.state_end.store(0, Ordering::Relaxed);
     }
 
     pub(crate) fn snapshot_path(&self) -> PathBuf {
@@ -379,9 +373,7 @@ impl Named {
 
     /// Returns what was last saved to the alternating files, or `None` if they are empty or were removed.
     fn read_alternating(&self) -> Result<Option<Vec<u8>>, Error> {
-        let alternating = lock(&self.alternating);
-        let Some(alternating) = &*alternating else { return Ok(None) };
-        alternating.read()
+        lock(&self.alternating).as_ref().map_or(Ok(None), AlternatingFiles::read)
     }
 
     pub(crate) fn is_group(&self) -> bool {
@@ -420,14 +412,13 @@ impl Named {
     pub(super) fn first_needed(&self, released: Sequence) -> Option<Sequence> {
         let position = self.lowest_position()?;
         let state_end = self.state_end();
-        let resumes_at = match state_end {
-            // A state that lags behind the position catches up by replaying the events in between.
-            Some(state_end) => state_end.min(position),
-            None => position,
-        };
-        // A consumer that can skip events gives up those that the leader has removed.
-        let has_saved_state = state_end.is_some();
-        let may_skip_below = if self.can_skip_events(has_saved_state) { released } else { 0 };
+        // A state that lags behind the position catches up by replaying the events in between.
+        let resumes_at = state_end.map_or(position, |state_end| state_end.min(position));
+        // A consumer that can skip events gives up those that the leader has removed. A group can, even with
+        // a saved state. Any other saved state needs every event, and so does a hold, whose state is
+        // elsewhere.
+        let needs_every_event = !self.is_group() && (state_end.is_some() || self.is_hold());
+        let may_skip_below = if needs_every_event { 0 } else { released };
         Some(resumes_at.max(may_skip_below))
     }
 
@@ -438,25 +429,7 @@ impl Named {
     fn lowest_position(&self) -> Option<Sequence> {
         // Acquire: pairs with the Release in `store`.
         let stored = self.stored_position.load(Ordering::Acquire);
-        let is_stored = stored > NOT_STARTED;
-        match self.position() {
-            Some(current) if is_stored => Some(current.min(stored)),
-            Some(current) => Some(current),
-            None if is_stored => Some(stored),
-            None => None,
-        }
-    }
-
-    /// Whether the consumer can carry on if retention removes events that it hasn't handled yet.
-    fn can_skip_events(&self, has_saved_state: bool) -> bool {
-        // A consumer group can skip events even if it has a saved state.
-        if self.is_group() {
-            return true;
-        }
-        // Any other saved state needs every event to get up to date. So does a hold, which keeps events for a
-        // state that is stored elsewhere.
-        let needs_every_event = has_saved_state || self.is_hold();
-        !needs_every_event
+        self.position().into_iter().chain((stored > NOT_STARTED).then_some(stored)).min()
     }
 
     /// Returns the name of a direct or indirect upstream consumer that has rejected or dead-lettered this
@@ -484,8 +457,17 @@ impl Named {
         // A saved state that includes a truncated event must be rebuilt by a replay. A group is exempt,
         // because the caller has repaired its state.
         let must_start_over = !self.is_group() && self.has_state_beyond(end);
-        let has_moved =
-            if must_start_over { self.move_back_for_replay(&remaining) } else { self.move_back_to(end) };
+        let mut has_moved = false;
+        if let Some((position, Counts { expired, .. })) = self.position_and_counts() {
+            // A consumer that starts over replays the remaining events, except those that it counted as
+            // expired. Their sequences aren't known, so assume that they were `0..expired`.
+            let to = if must_start_over { remaining.start.max(expired.cast_signed()).min(end) } else { end };
+            has_moved = position > to;
+            if has_moved {
+                // The counts of outcomes can't be rolled back. A later replay needs `expired`, though.
+                self.advance(to, Counts { expired: expired.min(to.unsigned_abs()), ..Counts::default() });
+            }
+        }
         lock(&self.exceptions).forget_from(end)?;
         if has_moved {
             self.store()?;
@@ -496,40 +478,6 @@ impl Named {
             self.move_state_aside()?;
         }
         Ok(())
-    }
-
-    /// Moves the position back to where a replay begins, after a truncation that has left only the
-    /// `remaining` events. Returns whether the position has changed.
-    fn move_back_for_replay(&self, remaining: &Range<Sequence>) -> bool {
-        let Some((position, Counts { expired, .. })) = self.position_and_counts() else { return false };
-        // `expired` counts the events that retention removed before the consumer got them. A replay skips
-        // those events. Their sequences aren't known, so assume that they were `0..expired`.
-        let first_unexpired = remaining.start.max(expired.cast_signed());
-        // A position can't lie beyond the end of the truncated stream.
-        let replay_start = first_unexpired.min(remaining.end);
-        let is_ahead = position > replay_start;
-        if is_ahead {
-            self.move_back_and_reset_counts(replay_start, expired);
-        }
-        is_ahead
-    }
-
-    /// Moves the position back to `to`, if it is beyond that. Returns whether the position has changed.
-    fn move_back_to(&self, to: Sequence) -> bool {
-        let Some((position, Counts { expired, .. })) = self.position_and_counts() else { return false };
-        let is_ahead = position > to;
-        if is_ahead {
-            self.move_back_and_reset_counts(to, expired);
-        }
-        is_ahead
-    }
-
-    /// Moves back to `position`, and resets the counts of outcomes, which can't be rolled back.
-    fn move_back_and_reset_counts(&self, position: Sequence, expired: u64) {
-        // Keep `expired`, the number of events that retention removed before the consumer got them.
-        // `move_back_for_replay` needs it to skip those events.
-        let events_below_position = position.unsigned_abs();
-        self.advance(position, Counts { expired: expired.min(events_below_position), ..Counts::default() });
     }
 
     /// Renames the file of the saved state, so that the consumer has no state.
@@ -555,10 +503,7 @@ impl Named {
         if let Some(outcome) = lock(&self.exceptions).get(sequence) {
             return Some(outcome.clone());
         }
-        match self.withheld_by(sequence) {
-            Some(by) => Some(Outcome::Withheld { by }),
-            None => Some(Outcome::Handled),
-        }
+        Some(self.withheld_by(sequence).map_or(Outcome::Handled, |by| Outcome::Withheld { by }))
     }
 }
 
@@ -609,8 +554,7 @@ fn all_upstream(direct_upstream: &[Arc<Named>]) -> Vec<Arc<Named>> {
     let mut upstream: Vec<Arc<Named>> = Vec::new();
     for direct in direct_upstream {
         for consumer in std::iter::once(direct).chain(&direct.upstream) {
-            let is_listed = upstream.iter().any(|listed| Arc::ptr_eq(listed, consumer));
-            if !is_listed {
+            if !upstream.iter().any(|listed| Arc::ptr_eq(listed, consumer)) {
                 upstream.push(Arc::clone(consumer));
             }
         }

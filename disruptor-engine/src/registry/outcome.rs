@@ -98,7 +98,10 @@ impl Exceptions {
     pub(super) fn open(path: &Path, pinned: Option<Sequence>, account: &Account) -> Result<Self, Error> {
         let (file, bytes) = LazyFile::read(path)?;
         let mut unread = &bytes[..];
-        let Decoded { exceptions: by_sequence, last } = decode_all(&mut unread);
+        let mut last = None;
+        let by_sequence = std::iter::from_fn(|| decode(&mut unread))
+            .inspect(|(sequence, _)| last = Some(*sequence))
+            .collect();
         let mut exceptions = Self {
             by_sequence,
             file,
@@ -114,17 +117,13 @@ impl Exceptions {
         if has_records_after_pinned {
             // These records may exist only in the OS's cache. Writing them again makes sure that they reach
             // the disk.
-            exceptions.request_rewrite();
+            // Any `Some` makes the next `sync` rewrite the file. If that fails, as on a full disk, positions
+            // are stored only up to `trusted_below`. Unsynced records are rarely lost, so `MAX` sets no
+            // limit.
+            exceptions.trusted_below = Some(Sequence::MAX);
         }
         exceptions.recount_memory();
         Ok(exceptions)
-    }
-
-    /// Makes the next `sync` rewrite the file, because some of its records may be unsynced.
-    fn request_rewrite(&mut self) {
-        // Any `Some` triggers the rewrite. If the rewrite fails, as on a full disk, the consumer may store
-        // positions only up to `trusted_below`. Unsynced records are rarely lost, so `MAX` sets no limit.
-        self.trusted_below = Some(Sequence::MAX);
     }
 
     /// Recomputes the memory that `by_sequence` takes up, and reserves that much, even beyond the budget.
@@ -252,9 +251,9 @@ impl Exceptions {
     /// Replaces the exceptions from the event `from` on with those in `records`, which another replica has
     /// sent. `records` may end with the consumer's `Counts`. If so, this returns them.
     pub(super) fn replace(&mut self, from: Sequence, mut records: &[u8]) -> Result<Option<Counts>, Error> {
-        let theirs = decode_all(&mut records).exceptions;
+        let theirs: BTreeMap<_, _> = std::iter::from_fn(|| decode(&mut records)).collect();
         // `forget_from` rewrites the whole file, so call it only if `theirs` lacks or changes an exception.
-        if self.has_outdated(from, &theirs) {
+        if self.by_sequence.range(from..).any(|(sequence, own)| theirs.get(sequence) != Some(own)) {
             self.forget_from(from)?;
         }
         for (sequence, outcome) in theirs {
@@ -265,31 +264,19 @@ impl Exceptions {
         Ok(decode_counts(records))
     }
 
-    fn has_outdated(&self, from: Sequence, theirs: &BTreeMap<Sequence, Outcome>) -> bool {
-        self.by_sequence.range(from..).any(|(sequence, own)| theirs.get(sequence) != Some(own))
-    }
-
     /// Makes the outcomes below this position durable. This must happen before the position is stored.
     pub(super) fn sync(&mut self, position: Sequence) -> Result<(), Error> {
-        if self.needs_rewrite() {
+        if self.trusted_below.is_some() {
             let rewritten = self.rewrite();
             // A failed rewrite is ignored if the old file is right about the events below `position`. So the
             // position can advance even on a full disk, which lets retention free space.
-            if !self.is_file_trusted_below(position) {
+            if self.trusted_below.is_some_and(|trusted_end| position > trusted_end) {
                 rewritten?;
             }
         }
         // After a failed sync, any record may be missing from the disk. So distrust the whole file, which
         // makes the next call rewrite it.
         self.file.sync().inspect_err(|_| self.distrust_from(0))
-    }
-
-    fn needs_rewrite(&self) -> bool {
-        self.trusted_below.is_some()
-    }
-
-    fn is_file_trusted_below(&self, position: Sequence) -> bool {
-        self.trusted_below.is_none_or(|trusted_end| position <= trusted_end)
     }
 
     /// Sets `pinned` to the sequence of the last exception below `position`, and returns it.
@@ -395,24 +382,6 @@ fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
     Some((sequence, outcome))
 }
 
-/// The exceptions in a series of records.
-struct Decoded {
-    exceptions: BTreeMap<Sequence, Outcome>,
-    /// The sequence in the last of these records.
-    last: Option<Sequence>,
-}
-
-/// Reads exceptions for as long as `decode` finds one, and moves `bytes` past them.
-fn decode_all(bytes: &mut &[u8]) -> Decoded {
-    let mut exceptions = BTreeMap::new();
-    let mut last = None;
-    while let Some((sequence, outcome)) = decode(bytes) {
-        exceptions.insert(sequence, outcome);
-        last = Some(sequence);
-    }
-    Decoded { exceptions, last }
-}
-
 /// Returns the counts in the first record, if it is intact and holds counts.
 fn decode_counts(mut records: &[u8]) -> Option<Counts> {
     match unframe(&mut records) {
@@ -429,17 +398,17 @@ mod tests {
     fn exceptions_are_read_back_and_a_torn_one_is_overwritten() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("outcomes");
-        let mut exceptions = Exceptions::open(&path, None, &Account::default()).expect("opened");
-        exceptions.add(5, Outcome::Rejected("too large".to_owned())).expect("written");
+        let mut exceptions = open(&path);
+        exceptions.add(5, rejected()).expect("written");
         exceptions.add(9, Outcome::Dead(String::new())).expect("written");
         let length = std::fs::metadata(&path).expect("there").len();
         let file = std::fs::File::options().write(true).open(&path).expect("opened");
         file.set_len(length - 1).expect("cut");
-        let mut again = Exceptions::open(&path, None, &Account::default()).expect("opened");
-        assert_eq!(again.get(5), Some(&Outcome::Rejected("too large".to_owned())));
+        let mut again = open(&path);
+        assert_eq!(again.get(5), Some(&rejected()));
         assert_eq!(again.get(9), None);
         again.add(9, Outcome::Rejected("late".to_owned())).expect("written");
-        let known = Exceptions::open(&path, None, &Account::default()).expect("opened").by_sequence;
+        let known = open(&path).by_sequence;
         assert_eq!(known.into_keys().collect::<Vec<_>>(), [5, 9]);
     }
 
@@ -447,16 +416,16 @@ mod tests {
     fn exceptions_of_removed_events_are_forgotten_and_later_ones_follow() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("outcomes");
-        let mut exceptions = Exceptions::open(&path, None, &Account::default()).expect("opened");
+        let mut exceptions = open(&path);
         for sequence in [1, 5, 9] {
-            exceptions.add(sequence, Outcome::Rejected("too large".to_owned())).expect("written");
+            exceptions.add(sequence, rejected()).expect("written");
         }
         let length = std::fs::metadata(&path).expect("there").len();
         exceptions.prune_below(5).expect("rewritten");
         assert!(std::fs::metadata(&path).expect("there").len() < length);
         exceptions.add(12, Outcome::Dead("never".to_owned())).expect("written");
-        let known = Exceptions::open(&path, None, &Account::default()).expect("opened").by_sequence;
-        assert_eq!((known.len(), &known[&5]), (3, &Outcome::Rejected("too large".to_owned())));
+        let known = open(&path).by_sequence;
+        assert_eq!((known.len(), &known[&5]), (3, &rejected()));
         assert!(known.contains_key(&9) && known.contains_key(&12));
     }
 

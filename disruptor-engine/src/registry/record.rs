@@ -145,17 +145,11 @@ fn encode_last_exception(counter: u64, sequence: Sequence) -> Vec<u8> {
 fn newest_counts(bytes: &[u8], counter: u64, position: Sequence) -> Counts {
     // No more than `position` events can have been counted.
     let fits = |counts: &Counts| counts.total() <= position.unsigned_abs();
-    if let Some(counts) = read_counts(bytes, counts_offset(counter)).filter(fits) {
-        return counts;
-    }
     // Releases up to 63fbeac don't store counts. If one of them wrote the newer block, the older block may
     // still have the last counts that were stored.
-    let in_other_block = counts_offset(counter + 1);
-    read_counts(bytes, in_other_block).filter(fits).unwrap_or_default()
-}
-
-fn read_counts(bytes: &[u8], offset: usize) -> Option<Counts> {
-    Counts::decode(bytes.get(offset..offset + Counts::BYTES)?)
+    let read = |offset| Counts::decode(bytes.get(offset..offset + Counts::BYTES)?).filter(fits);
+    let in_other_block = || read(counts_offset(counter + 1));
+    read(counts_offset(counter)).or_else(in_other_block).unwrap_or_default()
 }
 
 /// Returns the sequence of the last rejected or dead-lettered event below the position, as stored with the
@@ -166,7 +160,7 @@ pub(super) fn last_exception(bytes: &[u8]) -> Option<Sequence> {
     let sequence = Sequence::from_le_bytes(*after_counts.first_chunk()?);
     // A checksum follows the sequence. To verify it, encode both again and compare the bytes.
     let is_intact = after_counts.starts_with(&encode_last_exception(counter, sequence));
-    if is_intact && sequence > NO_EXCEPTION { Some(sequence) } else { None }
+    (is_intact && sequence > NO_EXCEPTION).then_some(sequence)
 }
 
 /// Whether a record was written to the file, but is no longer readable. The file has two records, which are
@@ -219,8 +213,7 @@ fn block_offset(counter: u64) -> u64 {
 fn unsynced_offset(counter: u64) -> u64 {
     // The file's two blocks are written in turn, so the next write's block doesn't hold the current record.
     // Writing there can't tear the current record.
-    let next_counter = counter + 1;
-    block_offset(next_counter) + UNSYNCED_OFFSET_BYTES
+    block_offset(counter + 1) + UNSYNCED_OFFSET_BYTES
 }
 
 /// Encodes a record: the counter of writes, the position, and a checksum of both.
@@ -239,7 +232,7 @@ fn decode(bytes: &[u8; 24]) -> Option<Decoded> {
     let (counter, sequence) = (fields.u64()?, fields.i64()?);
     let is_intact = fields.u32()? == crc32c::crc32c(&bytes[..16]);
     let was_written = counter > 0;
-    if is_intact && was_written { Some(Decoded { counter, sequence }) } else { None }
+    (is_intact && was_written).then_some(Decoded { counter, sequence })
 }
 
 #[cfg(test)]

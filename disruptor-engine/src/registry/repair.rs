@@ -24,30 +24,22 @@ impl Named {
         })
     }
 
-    /// Runs [`inspect`] while holding the locks of the position, the state and the outcomes, so that a write
-    /// in progress doesn't look like damage.
-    fn inspect_at_rest(&self) -> Result<Option<Flaw>, Error> {
-        let _position_file = lock(&self.position_file);
-        let _alternating = lock(&self.alternating);
-        let _exceptions = lock(&self.exceptions);
-        inspect(&self.directory)
-    }
-
     /// Returns a flaw of the consumer's files that a scrub must deal with, if there is one. This doesn't read
     /// the file `snapshot`.
     fn flaw_to_repair(&self) -> Result<Option<Flaw>, Error> {
         let looks_intact = matches!(inspect(&self.directory), Ok(None));
-        if looks_intact {
-            return Ok(None);
-        }
         // If one copy of a file was unreadable when the stream was opened, memory may lack the last save too.
         // A standby can still get that save from another replica. So leave the repair to `accept_torn_files`,
         // which runs when this replica is about to lead.
-        if lock(&self.torn_at_open).is_some() {
+        if looks_intact || lock(&self.torn_at_open).is_some() {
             return Ok(None);
         }
         // The first check took no locks, so it may have mistaken a write in progress for a flaw.
-        self.inspect_at_rest()
+
+        let _position_file = lock(&self.position_file);
+        let _alternating = lock(&self.alternating);
+        let _exceptions = lock(&self.exceptions);
+        inspect(&self.directory)
     }
 }
 

@@ -121,7 +121,12 @@ impl Mirror {
     /// # Errors
     /// Returns an [`Error`] if a group can't be stored or removed.
     pub fn set_groups(&self, groups: &[SavedState]) -> Result<(), Error> {
-        self.remove_groups_except(groups)?;
+        let consumers = &self.0.consumers;
+        for named in consumers.all().iter().filter(|named| named.is_group()) {
+            if groups.iter().all(|group| group.consumer != named.name) {
+                with_group_unloaded(&self.0, &named.name, || consumers.remove(&named.name))?;
+            }
+        }
         for group in groups {
             let named = self.0.consumers.get_or_add(&group.consumer)?;
             // Unload the group even if the stored state stays the same, because the loaded group may have
@@ -132,22 +137,10 @@ impl Mirror {
         Ok(())
     }
 
-    fn remove_groups_except(&self, kept: &[SavedState]) -> Result<(), Error> {
-        let consumers = &self.0.consumers;
-        for named in consumers.all().iter().filter(|named| named.is_group()) {
-            let is_kept = kept.iter().any(|group| group.consumer == named.name);
-            if !is_kept {
-                with_group_unloaded(&self.0, &named.name, || consumers.remove(&named.name))?;
-            }
-        }
-        Ok(())
-    }
-
     /// Stores `group`, a group's state from another machine, unless the same state is stored already. `named`
     /// is the consumer under which this machine stores the group.
     fn store_group(&self, named: &Named, group: &SavedState) -> Result<(), Error> {
-        let is_unchanged = self.saved_state(named).is_ok_and(|own| own.as_ref() == Some(group));
-        if is_unchanged {
+        if self.saved_state(named).is_ok_and(|own| own.as_ref() == Some(group)) {
             return Ok(());
         }
         named.save_snapshot(group.next, &group.bytes)?;
@@ -165,8 +158,7 @@ impl Mirror {
     /// Returns an [`Error`] if the progress can't be stored.
     pub fn apply(&self, progress: &Progress) -> Result<(), Error> {
         let named = self.0.consumers.get_or_add(&progress.consumer)?;
-        let is_running_here = named.is_running();
-        if !is_running_here {
+        if !named.is_running() {
             named.import_progress(progress.from, progress.position, &progress.outcomes)?;
             named.store()?;
             self.0.announce_position(&named, progress.position);
@@ -186,9 +178,7 @@ impl Mirror {
     /// Returns an [`Error`] if the state can't be stored.
     pub fn save_state(&self, state: &SavedState) -> Result<(), Error> {
         let named = self.0.consumers.get_or_add(&state.consumer)?;
-        let is_running_here = named.is_running();
-        let is_ahead_of_position = || named.position().is_some_and(|position| position < state.next);
-        if is_running_here || is_ahead_of_position() {
+        if named.is_running() || named.position().is_some_and(|position| position < state.next) {
             return Ok(());
         }
         named.save_snapshot(state.next, &state.bytes)?;

@@ -57,10 +57,6 @@ impl SaveId {
     fn latest(named: &Arc<Named>) -> Self {
         Self { named: Arc::downgrade(named), saves: named.saves() }
     }
-
-    fn consumer_exists(&self) -> bool {
-        self.named.strong_count() > 0
-    }
 }
 
 impl PartialEq for SaveId {
@@ -144,7 +140,7 @@ impl Source {
         into: &mut Batch,
         max_bytes: usize,
     ) -> Result<(), ConsumeError> {
-        read_whole_appends(&mut reader_at(&self.consumer.core, from)?, NO_END, into, max_bytes)
+        read_units(&mut reader_at(&self.consumer.core, from)?, NO_END, into, max_bytes, Batch::is_joined)
     }
 
     /// Makes publishers reject all events with this reason, until a call with `None`.
@@ -254,14 +250,13 @@ impl Source {
             // start after its end.
             return Some(end.min(0));
         };
-        let has_advanced = end > reported;
-        if has_advanced {
+        if end > reported {
             return Some(reported);
         }
         // If the consumer was rewound, report the empty range `end..end`. The replicas then move the consumer
         // back to `end` too.
         let was_rewound = position < reported;
-        if was_rewound { Some(end) } else { None }
+        was_rewound.then_some(end)
     }
 
     /// Makes [`progress`](Self::progress) resume from the positions that the replicas have. For a consumer
@@ -269,12 +264,9 @@ impl Source {
     pub fn resume_progress(&mut self, positions: impl IntoIterator<Item = (String, Sequence)>) {
         self.reported_positions = positions.into_iter().collect();
         let consumers = &self.consumer.core.consumers;
-        let find = |name: &str| match consumers.get(name) {
-            Some(named) => Arc::downgrade(&named),
-            // The consumer no longer exists here, but the replicas still have it. Add an entry anyway, so
-            // that `removed_consumers` reports the consumer as removed.
-            None => Weak::new(),
-        };
+        // If the consumer no longer exists here, the replicas still have it. Add an entry anyway, so
+        // that `removed_consumers` reports the consumer as removed.
+        let find = |name: &str| consumers.get(name).as_ref().map_or_else(Weak::new, Arc::downgrade);
         self.reported_consumers =
             self.reported_positions.keys().map(|name| (name.clone(), find(name))).collect();
     }
@@ -284,17 +276,16 @@ impl Source {
     #[must_use]
     pub fn removed_consumers(&mut self) -> Vec<String> {
         let consumers = &self.consumer.core.consumers;
-        let is_removed = |name: &String, reported: &mut Weak<Named>| match consumers.get(name) {
-            // The name may belong to a new consumer by now.
-            Some(current) => Arc::as_ptr(&current) != reported.as_ptr(),
-            None => true,
+        // The name may belong to a new consumer by now.
+        let is_removed = |name: &String, reported: &mut Weak<Named>| {
+            consumers.get(name).is_none_or(|current| Arc::as_ptr(&current) != reported.as_ptr())
         };
         let removed: Vec<_> = self.reported_consumers.extract_if(is_removed).map(|(name, _)| name).collect();
         for name in &removed {
             self.forget_reported(name);
         }
         // A note is a consumer too, but is never in `reported_consumers`. So forget removed notes separately.
-        self.reported_saves.retain(|_, save| save.consumer_exists());
+        self.reported_saves.retain(|_, save| save.named.strong_count() > 0);
         removed
     }
 
@@ -380,7 +371,7 @@ impl Source {
         let save = SaveId::latest(named);
         let has_state = named.state_end().is_some();
         let is_reported = self.reported_saves.get(&named.name) == Some(&save);
-        if has_state && !is_reported { Some(save) } else { None }
+        (has_state && !is_reported).then_some(save)
     }
 
     /// Returns the pending timers whose events retention has removed, each with its event's sequence.
@@ -418,16 +409,6 @@ pub(super) fn read_events(
 ) -> Result<(), ConsumeError> {
     let never_joined = |_: &Batch, _: Sequence| false;
     read_units(consumer, end, into, max_bytes, never_joined)
-}
-
-/// Like `read_events`, but exceeds `max_bytes` if that is needed to keep a conditional append together.
-fn read_whole_appends(
-    consumer: &mut Consumer,
-    end: Sequence,
-    into: &mut Batch,
-    max_bytes: usize,
-) -> Result<(), ConsumeError> {
-    read_units(consumer, end, into, max_bytes, Batch::is_joined)
 }
 
 /// Reads the available events below `end` into `into`, up to `max_bytes`, without splitting a unit. A unit is

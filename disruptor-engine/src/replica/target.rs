@@ -142,16 +142,12 @@ impl Replica {
     fn may_have_lost_events_before(&self, next: Sequence) -> bool {
         // With a write-ahead log, such a failure loses no event.
         let Some(queue) = &self.queue else { return false };
-        // A failure loses all events from some sequence on, so it is enough to check `last_event`.
-        let last_event = next - 1;
+        // A failure loses all events from some sequence on, so it is enough to check the last one.
         // A reopened journal reuses the lost sequences, so an event is identified by its queue's `epoch` too.
-        if self.core.signal.is_lost(queue.epoch, last_event) {
-            return true;
-        }
         // `is_in_doubt` means that the journal has failed, and can't be read to see which events it has
         // stored. Count the events as lost. Otherwise `wait` would never end if the journal is too damaged to
         // open.
-        self.core.signal.is_in_doubt()
+        self.core.signal.is_lost(queue.epoch, next - 1) || self.core.signal.is_in_doubt()
     }
 
     /// Returns the sequence below which every event is on the disk.

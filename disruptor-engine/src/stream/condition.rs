@@ -85,7 +85,7 @@ impl<'a> Check<'a> {
         // condition with a key must wait until the event is committed.
         let has_untracked = committed < end_of_untracked(&queue, tracked_from);
         // This is the stream's last committed event. If there is a key, `narrow_to_key` replaces the value.
-        let actual_last = if committed > 0 { Some(committed - 1) } else { None };
+        let actual_last = (committed > 0).then(|| committed - 1);
         // Build the `Check` first, so that dropping it undoes `register_check` if the lookup fails.
         let mut check =
             Self { core, queue, condition, committed, actual_last, first_retained: 0, has_untracked };
@@ -138,13 +138,8 @@ impl<'a> Check<'a> {
     /// Always false for a condition without a key, whose `first_retained` stays 0.
     fn depends_on_removed(&self) -> bool {
         let expects_no_retained_event = self.condition.ignores_removed && self.condition.last.is_none();
-        if expects_no_retained_event {
-            // Removed events don't matter to this condition.
-            return false;
-        }
-        let key_has_retained_event = self.actual_last.is_some();
-        let stream_has_removed_events = self.first_retained > 0;
-        stream_has_removed_events && !key_has_retained_event
+
+        !expects_no_retained_event && self.first_retained > 0 && self.actual_last.is_none()
     }
 
     /// Whether an event that the check hasn't looked at may change the result. The queue must be locked, and
@@ -164,7 +159,11 @@ impl<'a> Check<'a> {
     /// Returns [`PublishError::Full`] if the check must be repeated, because the result depends on
     /// uncommitted events or the queue has no room.
     pub(super) fn send(self, stored: &mut Vec<u8>, ends: &[usize]) -> Result<Sent, PublishError> {
-        check_size(stored, ends)?;
+        // In the frame, each event also has its length.
+        let bytes = stored.len() + ends.len() * size_of::<u32>();
+        if bytes > MAX_APPEND_BYTES {
+            return Err(PublishError::TooLarge { bytes, most: MAX_APPEND_BYTES });
+        }
         self.compare_with_committed()?;
         let core = self.core;
         let queue = &*self.queue;
@@ -211,16 +210,6 @@ fn end_of_untracked(queue: &Queue, tracked_from: Sequence) -> Sequence {
     // After a journal failure, the stream gets a new queue, which begins at `queue.base`. A conditional
     // append ignores the keys from before the failure, so the events below `queue.base` are untracked too.
     tracking_start.max(queue.base)
-}
-
-/// Fails if the encoded events are too large for one frame of the journal.
-fn check_size(stored: &[u8], ends: &[usize]) -> Result<(), PublishError> {
-    // In the frame, each event also has its length.
-    let bytes = stored.len() + ends.len() * size_of::<u32>();
-    if bytes > MAX_APPEND_BYTES {
-        return Err(PublishError::TooLarge { bytes, most: MAX_APPEND_BYTES });
-    }
-    Ok(())
 }
 
 impl Drop for Check<'_> {

@@ -124,22 +124,13 @@ impl Activity {
 
     /// Returns when to check again whether the stream can go idle.
     pub(super) fn next_check(&self) -> Instant {
-        let check = Instant::now() + self.check_interval();
-        match self.waking_ends {
-            // This stream counts against the limit on waking streams until a check finds that `waking_ends`
-            // has passed. So don't check later than that.
-            Some(waking_ends) => check.min(waking_ends),
-            None => check,
-        }
-    }
-
-    /// Returns a quarter of the shortest idle timeout that may apply, within fixed bounds.
-    fn check_interval(&self) -> Duration {
-        let current_timeout = self.timeout();
-        // A stream that has just woken changes to this timeout with its first event, which may arrive before
-        // the next check.
-        let timeout_after_event = self.permit.timeout();
-        (current_timeout.min(timeout_after_event) / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)
+        // A stream that has just woken changes to the timeout of its permit with its first event, which may
+        // arrive before the next check.
+        let check = Instant::now()
+            + (self.timeout().min(self.permit.timeout()) / 4).clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
+        // This stream counts against the limit on waking streams until a check finds that `waking_ends`
+        // has passed. So don't check later than that.
+        self.waking_ends.map_or(check, |waking_ends| check.min(waking_ends))
     }
 
     /// Returns how long the stream has been without a new event. `next` is the stream's next sequence.
@@ -166,15 +157,10 @@ impl Wake for WakeWhenDue {
         let Some(core) = self.0.upgrade() else { return };
         let mut state = core.state();
         let State::Idle(idle) = &*state else { return };
-        let is_due = core.time_until_work_is_due(idle) == Some(Duration::ZERO);
-        if !is_due {
-            // An alarm can ring early, for example so that a change of the system clock is noticed.
-            let min_delay = Duration::ZERO;
-            core.set_alarm(&mut state, min_delay);
-            return;
-        }
-        let woken = core.wake_if_idle(&mut state, WokenFor::Upkeep);
-        if woken.is_err() {
+        // An alarm can ring early, for example so that a change of the system clock is noticed.
+        if core.time_until_work_is_due(idle) != Some(Duration::ZERO) {
+            core.set_alarm(&mut state, Duration::ZERO);
+        } else if core.wake_if_idle(&mut state, WokenFor::Upkeep).is_err() {
             // Too many streams are active or waking, or no thread could be spawned. Try again soon.
             core.set_alarm(&mut state, ALARM_RETRY_DELAY);
         }
@@ -222,7 +208,7 @@ impl StreamCore {
         if journal.is_preparing() {
             return None;
         }
-        if self.try_enter_suspending(next) { Some(paused_timers) } else { None }
+        self.try_enter_suspending(next).then_some(paused_timers)
     }
 
     /// Whether the stream has a reason to stay active even without new events. `next` is its next sequence.
@@ -249,11 +235,7 @@ impl StreamCore {
         let State::Open(queue) = &*state else { return false };
         // The stream has one reference itself, and each `hold_active` adds another.
         let is_held_active = Arc::strong_count(&self.idleness.holds) > 1;
-        if is_held_active {
-            return false;
-        }
-        let has_closed = queue.close_at(next);
-        if !has_closed {
+        if is_held_active || !queue.close_at(next) {
             return false;
         }
         *state = State::Suspending(Arc::clone(queue));

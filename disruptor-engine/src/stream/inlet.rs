@@ -94,10 +94,7 @@ impl Inlet {
     /// Returns the queue that this publisher has used last if it is still open, or else the stream's current
     /// queue. This never waits for an idle stream to wake.
     pub(super) fn try_get_open_queue(&mut self, core: &StreamCore) -> Result<&Arc<Queue>, PublishError> {
-        let has_closed = self.queue.as_ref().is_some_and(|queue| !queue.is_open());
-        if has_closed {
-            self.forget_queue();
-        }
+        self.queue.take_if(|queue| !queue.is_open());
         match &mut self.queue {
             Some(queue) => Ok(queue),
             vacant => Ok(vacant.insert(core.current_queue(WhenFull::Fail)?)),

@@ -73,11 +73,8 @@ impl StreamCore {
     /// Saves the ids (`Options::keep_ids`) of the events that the journal's retention has removed. Returns
     /// false if some may still be unsaved. Only the writer calls this.
     pub(super) fn save_removed_ids(&self) -> bool {
-        if self.options.shares_retention {
-            // The leader decides on retention, and has saved the ids before it let their events be removed.
-            return true;
-        }
-        if self.prefix_to_save().is_none() {
+        // With shared retention, the leader has saved the ids before it let their events be removed.
+        if self.options.shares_retention || self.prefix_to_save().is_none() {
             return true;
         }
         let Ok(first_retained) = self.tail().first_sequence() else { return false };
@@ -115,16 +112,11 @@ impl StreamCore {
 
         // Not every event has an id with `prefix`. If the first unsaved id belongs to an event that retention
         // keeps, no save is needed yet.
-        let first_to_save = match ids.iter().find(|id| id.sequence >= saved_below) {
-            Some(id) => id.sequence,
-            None => committed,
-        };
-        let would_lose_ids = first_to_save < keep_from;
-        if !would_lose_ids {
+        let first_to_save =
+            ids.iter().find(|id| id.sequence >= saved_below).map_or(committed, |id| id.sequence);
+        if first_to_save >= keep_from {
             self.set_first_unsaved_id(first_to_save);
-            return keep_from;
-        }
-        if self.save_kept_ids(&ids) {
+        } else if self.save_kept_ids(&ids) {
             self.set_first_unsaved_id(committed);
         }
         // Let retention go on even if the save has failed, because the disk may be full and only retention
@@ -190,11 +182,7 @@ impl StreamCore {
                 continue;
             }
             // Measure again for each note, because other streams may be saving their ids too.
-            if !self.has_room_for_ids(needed_bytes) {
-                return false;
-            }
-            let written = self.write_id_note(number, &new_note);
-            if written.is_err() {
+            if !self.has_room_for_ids(needed_bytes) || self.write_id_note(number, &new_note).is_err() {
                 return false;
             }
         }

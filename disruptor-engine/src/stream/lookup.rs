@@ -135,8 +135,7 @@ impl StreamCore {
     /// Starts the background thread, unless it is still running.
     fn start_indexing(self: &Arc<Self>) {
         let mut running = lock(&self.indexer.thread);
-        let is_running = running.as_ref().is_some_and(|thread| !thread.is_finished());
-        if is_running {
+        if running.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return;
         }
         let core = Arc::clone(self);
@@ -178,8 +177,7 @@ impl StreamCore {
         let started = Instant::now();
         let next_at_start = self.next_sequence();
         let progress = self.extend_index(&mut lock(&self.indexer.index), &self.tail(), target);
-        let has_new_events = self.next_sequence() != next_at_start;
-        if has_new_events {
+        if self.next_sequence() != next_at_start {
             thread::park_timeout((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE));
         }
         progress
@@ -289,12 +287,9 @@ impl StreamCore {
         target: Sequence,
     ) -> Result<Progress, Error> {
         let index = self.load_index(loaded, tail)?;
-        if index.end() < target {
-            // The outer error comes from the journal, and the inner one from writing the index.
-            let is_written = index.extend(tail, target)?.is_ok();
-            if !is_written {
-                return Ok(Progress::Failed);
-            }
+        // The outer error comes from the journal, and the inner one from writing the index.
+        if index.end() < target && index.extend(tail, target)?.is_err() {
+            return Ok(Progress::Failed);
         }
         Ok(if index.end() < target { Progress::Behind } else { Progress::Complete })
     }
@@ -496,8 +491,7 @@ fn scan_for_last(
     // The first pass has counted the key's events. A second pass stops at the first wanted one: for the last
     // 3 of 10, that is the 8th. Two passes avoid keeping `count` sequences in memory.
     let unwanted = all.events.saturating_sub(count);
-    let up_to_first_wanted = count_key(tail, key, &range, unwanted + 1)?;
-    Ok(up_to_first_wanted.last)
+    Ok(count_key(tail, key, &range, unwanted + 1)?.last)
 }
 
 /// The events that `count_key` has counted.

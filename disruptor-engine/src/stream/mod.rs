@@ -248,7 +248,9 @@ impl Options {
     /// Returns an [`Error`] if the stream is damaged or another process is writing to it. In that case,
     /// nothing is changed.
     pub fn open(self, directory: impl AsRef<Path>) -> Result<Stream, Error> {
-        Stream::open_with(self, directory.as_ref())
+        let core = open::start(self, directory.as_ref())?;
+        let owner = Owner { core: Arc::clone(&core) };
+        Ok(Stream { core, _owner: Arc::new(owner) })
     }
 }
 
@@ -259,12 +261,6 @@ impl Stream {
     /// Fails like [`Options::open`].
     pub fn open(directory: impl AsRef<Path>) -> Result<Self, Error> {
         Options::new().open(directory)
-    }
-
-    pub(crate) fn open_with(options: Options, directory: &Path) -> Result<Self, Error> {
-        let core = open::start(options, directory)?;
-        let owner = Owner { core: Arc::clone(&core) };
-        Ok(Self { core, _owner: Arc::new(owner) })
     }
 
     pub(crate) fn core(&self) -> &Arc<StreamCore> {

@@ -122,8 +122,7 @@ impl Stream {
             return Ok(Some(value));
         }
         // A replica is opened as a standby, and this option stays set even while the replica leads.
-        let is_replica = self.core().options.is_standby;
-        if is_replica {
+        if self.core().options.is_standby {
             // The note has no file. If the file was lost, fail instead of acting as if the note had never
             // been saved. The other replicas can supply the note again.
             files::check_not_lost(&note.snapshot_path())?;

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use disruptor_journal::{Journal, Tail};
+use disruptor_journal::Tail;
 use disruptor_runtime::__private::background;
 use disruptor_runtime::Sequence;
 
@@ -31,7 +31,7 @@ use super::{Ids, Notes, STACK_BYTES, Signal, StreamCore, Timers, timer};
 use crate::envelope::Event;
 use crate::id_index::IdIndex;
 use crate::lock::lock;
-use crate::registry::{Consumers, Named};
+use crate::registry::Consumers;
 use crate::{Error, Options};
 
 /// The epoch of a stream whose journal hasn't failed since the stream was opened.
@@ -46,69 +46,96 @@ pub(super) fn start(options: Options, directory: &Path) -> Result<Arc<StreamCore
     let options = options.max_event_at_most(max_event_bytes);
     let directory = std::path::absolute(directory).map_err(Error::io("find", directory))?;
     if options.idle_policy().is_some() {
-        return start_without_threads(options, directory);
+        let journal = open_suspended(&options, &directory)?;
+        let core = load(options, directory, journal.tail())?;
+        core.start_idle(journal);
+        return Ok(core);
     }
-    match open_journal(&options, &directory) {
-        Ok(journal) => start_with_writer(options, directory, journal),
-        // The stream opens anyway, so that consumers and retention can make room.
-        Err(Error::Journal(error)) if error.is_disk_full() => start_unavailable(options, directory, &error),
-        Err(error) => Err(error),
-    }
-}
 
-/// Opens a stream in the idle state.
-fn start_without_threads(options: Options, directory: PathBuf) -> Result<Arc<StreamCore>, Error> {
-    let journal = open_suspended(&options, &directory)?;
-    let core = load(options, directory, journal.tail())?;
-    core.start_idle(journal);
-    Ok(core)
-}
-
-/// Opens a stream whose thread writes to this journal at once.
-fn start_with_writer(
-    options: Options,
-    directory: PathBuf,
-    journal: Journal,
-) -> Result<Arc<StreamCore>, Error> {
-    let core = load(options, directory, journal.tail())?;
-    let writer = core.open_queue(journal, FIRST_EPOCH);
-    let write = |core: &Arc<StreamCore>| {
-        // `activity` is only for a stream that can go idle. `suspended_journal` is only for a stream that was
-        // opened without a writer.
-        let (activity, suspended_journal) = (None, None);
-        core.supervise_writer(Ok(writer), FIRST_EPOCH, activity, suspended_journal);
+    let (core, writer, suspended_journal) = match open_journal(&options, &directory) {
+        Ok(journal) => {
+            let core = load(options, directory, journal.tail())?;
+            let writer = core.open_queue(journal, FIRST_EPOCH);
+            (core, Ok(writer), None)
+        }
+        // The stream opens anyway, so that consumers and retention can make room. Given an error in place of
+        // a writer, `supervise_writer` recovers as it does after a failed write.
+        Err(Error::Journal(error)) if error.is_disk_full() => {
+            let journal = open_suspended(&options, &directory)?;
+            let core = load(options, directory, journal.tail())?;
+            let reason = error.to_string();
+            core.set_unavailable(&reason);
+            (core, Err(reason), Some(journal))
+        }
+        Err(error) => return Err(error),
     };
-    core.spawn_threads(write).inspect_err(|_| core.close())?;
-    Ok(core)
-}
-
-/// Opens a stream whose journal can't be written because of `error`. The stream refuses events until its
-/// thread has recovered.
-fn start_unavailable(
-    options: Options,
-    directory: PathBuf,
-    error: &disruptor_journal::Error,
-) -> Result<Arc<StreamCore>, Error> {
-    let journal = open_suspended(&options, &directory)?;
-    let core = load(options, directory, journal.tail())?;
-    let reason = error.to_string();
-    core.set_unavailable(&reason);
-    let recover = |core: &Arc<StreamCore>| {
-        // Given an error in place of a writer, `supervise_writer` recovers as it does after a failed write.
-        let writer = Err(reason);
-        // `activity` is only for a stream that can go idle.
-        let activity = None;
-        core.supervise_writer(writer, FIRST_EPOCH, activity, Some(journal));
-    };
-    core.spawn_threads(recover).inspect_err(|_| core.close())?;
+    // Only a stream that can go idle has an activity.
+    let activity = None;
+    core.spawn_threads(move |core| core.supervise_writer(writer, FIRST_EPOCH, activity, suspended_journal))
+        .inspect_err(|_| core.close())?;
     Ok(core)
 }
 
 /// Restores the state of a stream whose journal has just been opened.
 fn load(options: Options, directory: PathBuf, tail: Tail) -> Result<Arc<StreamCore>, Error> {
-    let parts = read_parts(&options, &directory, &tail)?;
-    let Parts { next, committed, .. } = parts;
-    let core = new_core(options, directory, tail, parts);
+    let next = tail.durable();
+    let id_index = IdIndex::open(&directory, &options, &tail)?;
+    id_index.remove_expired(&tail);
+    let mut ids = Ids::new(options.id_window).charged_to(&options.memory).indexed_by(&id_index);
+    let findings = options.findings.clone().unwrap_or_default();
+    let timers = Timers::open_or_rebuild(&directory, tail.first_sequence()?, &findings)?;
+    restore(&tail, &mut ids, &id_index, &timers)?;
+    let consumers = Consumers::open(&directory, options.order.as_deref(), options.memory.clone(), findings)?;
+    // Without a confirmer, every stored event is committed.
+    let confirmer = options.commit_after.as_deref().map(|name| consumers.get_or_add(name)).transpose()?;
+    let mut committed = next;
+    if let Some(confirmer) = &confirmer {
+        if options.has_write_ahead {
+            // A write-ahead log passes only committed events on to the journal, so every event below `next`
+            // is committed.
+            confirmer.move_to(next);
+        }
+        // The events below the confirmer's position are committed. That position may lie beyond the journal's
+        // last event, hence the `min`.
+        committed = confirmer.position().unwrap_or(0).min(next);
+    }
+
+    let core = Arc::new_cyclic(|this| StreamCore {
+        signal: Signal::new(committed),
+        batch_cache: BatchCache::new(options.window, &options.memory),
+        live_consumers: AtomicUsize::new(0),
+        ids: Mutex::new(ids),
+        id_index,
+        id_upkeep: Mutex::default(),
+        first_unsaved_id: 0.into(),
+        consumers,
+        timers,
+        notes: Notes::default(),
+        retention: Default::default(),
+        groups: Mutex::default(),
+        dead: Mutex::default(),
+        refusal: Mutex::default(),
+        has_refusal: AtomicBool::new(false),
+        confirmer,
+        unwritten: options.has_write_ahead.then(|| Unwritten::new(next)),
+        synced: next.into(),
+        has_stopped_writing: AtomicBool::new(false),
+        is_standby: AtomicBool::new(options.is_standby),
+        state: Mutex::new(State::Waking),
+        tail: Mutex::new(tail),
+        threads: Mutex::default(),
+        idleness: Idleness::default(),
+        cut_files: CutFiles::find(&directory, options.retention_age()),
+        indexer: Default::default(),
+        in_flight: Default::default(),
+        has_lingered: Default::default(),
+        clock: Default::default(),
+        latencies: Default::default(),
+        recent_times: Mutex::default(),
+        this: this.clone(),
+        directory,
+        options,
+    });
     // Timers and consumers may be ahead of the journal's last event.
     core.roll_back_after_opening()?;
     if !may_be_truncated(&core, committed, next) {
@@ -131,87 +158,6 @@ fn may_be_truncated(core: &StreamCore, committed: Sequence, next: Sequence) -> b
     let is_unconfirmed_standby = core.is_standby() && !core.has_confirmer() && !core.has_write_ahead_log();
     let has_uncommitted_events = committed != next;
     is_unconfirmed_standby || has_uncommitted_events
-}
-
-/// The parts of a stream that come from its files.
-struct Parts {
-    /// The sequence after the journal's last event.
-    next: Sequence,
-    /// The sequence after the last committed event.
-    committed: Sequence,
-    /// The consumer that must handle an event before the event counts as committed.
-    confirmer: Option<Arc<Named>>,
-    consumers: Consumers,
-    timers: Timers,
-    ids: Ids,
-    id_index: IdIndex,
-}
-
-/// Reads a stream's event ids, timers and consumers, and finds out which of its events are committed.
-fn read_parts(options: &Options, directory: &Path, tail: &Tail) -> Result<Parts, Error> {
-    let next = tail.durable();
-    let id_index = IdIndex::open(directory, options, tail)?;
-    id_index.remove_expired(tail);
-    let mut ids = Ids::new(options.id_window).charged_to(&options.memory).indexed_by(&id_index);
-    let findings = options.findings.clone().unwrap_or_default();
-    let timers = Timers::open_or_rebuild(directory, tail.first_sequence()?, &findings)?;
-    restore(tail, &mut ids, &id_index, &timers)?;
-    let consumers = Consumers::open(directory, options.order.as_deref(), options.memory.clone(), findings)?;
-    // Without a confirmer, every stored event is committed.
-    let Some(confirmer_name) = options.commit_after.as_deref() else {
-        return Ok(Parts { next, committed: next, confirmer: None, consumers, timers, ids, id_index });
-    };
-    let confirmer = consumers.get_or_add(confirmer_name)?;
-    if options.has_write_ahead {
-        // A write-ahead log passes only committed events on to the journal, so every event below `next` is
-        // committed.
-        confirmer.move_to(next);
-    }
-    // The events below the confirmer's position are committed. That position may lie beyond the journal's
-    // last event, hence the `min`.
-    let committed = confirmer.position().unwrap_or(0).min(next);
-    Ok(Parts { next, committed, confirmer: Some(confirmer), consumers, timers, ids, id_index })
-}
-
-/// Assembles a stream, which has no queue and no threads yet.
-fn new_core(options: Options, directory: PathBuf, tail: Tail, parts: Parts) -> Arc<StreamCore> {
-    let Parts { next, committed, confirmer, consumers, timers, ids, id_index } = parts;
-    Arc::new_cyclic(|this| StreamCore {
-        signal: Signal::new(committed),
-        batch_cache: BatchCache::new(options.window, &options.memory),
-        live_consumers: AtomicUsize::new(0),
-        ids: Mutex::new(ids),
-        id_index,
-        id_upkeep: Mutex::default(),
-        first_unsaved_id: 0.into(),
-        consumers,
-        timers,
-        notes: Notes::default(),
-        retention: Default::default(),
-        groups: Mutex::default(),
-        dead: Mutex::default(),
-        refusal: Mutex::default(),
-        has_refusal: AtomicBool::new(false),
-        confirmer,
-        unwritten: if options.has_write_ahead { Some(Unwritten::new(next)) } else { None },
-        synced: next.into(),
-        has_stopped_writing: AtomicBool::new(false),
-        is_standby: AtomicBool::new(options.is_standby),
-        state: Mutex::new(State::Waking),
-        tail: Mutex::new(tail),
-        threads: Mutex::default(),
-        idleness: Idleness::default(),
-        cut_files: CutFiles::find(&directory, options.retention_age()),
-        indexer: Default::default(),
-        in_flight: Default::default(),
-        has_lingered: Default::default(),
-        clock: Default::default(),
-        latencies: Default::default(),
-        recent_times: Mutex::default(),
-        this: this.clone(),
-        directory,
-        options,
-    })
 }
 
 /// Reads recent events, to restore the timers that haven't fired, and the ids by which the stream detects
@@ -256,14 +202,9 @@ impl StreamCore {
         let timer_thread = background::spawn(thread("stream-timers"), move || timer::run(&core, generation));
         let timer_thread = timer_thread.map_err(Error::Thread)?;
         let core = Arc::clone(self);
-        let own_thread = match background::spawn(thread("stream"), move || work(&core)) {
-            Ok(own_thread) => own_thread,
-            Err(error) => {
-                // Don't leave the timer thread running alone.
-                self.timers.retire_thread();
-                return Err(Error::Thread(error));
-            }
-        };
+        // After a failure, don't leave the timer thread running alone.
+        let own_thread = background::spawn(thread("stream"), move || work(&core));
+        let own_thread = own_thread.inspect_err(|_| self.timers.retire_thread()).map_err(Error::Thread)?;
         *lock(&self.threads) = vec![own_thread, timer_thread];
         Ok(())
     }

@@ -113,10 +113,7 @@ impl Receipt {
         let committed = core.signal.committed();
         // A journal failure can lose events. New events then reuse their sequences, and raise `committed`.
         // The loss is recorded before the reuse, so reading `lost_from` second always finds it.
-        match core.signal.lost_from(self.epoch) {
-            Some(first_lost) => first_lost.min(committed),
-            None => committed,
-        }
+        core.signal.lost_from(self.epoch).map_or(committed, |first_lost| first_lost.min(committed))
     }
 
     /// Whether the event was lost in a journal failure. If so, its sequence may have been reused for another
@@ -180,9 +177,7 @@ impl Receipt {
     #[must_use]
     pub fn outcome(&self, consumer: &str, limit: Duration) -> Option<Outcome> {
         let deadline = Instant::now().checked_add(limit);
-        if self.wait_within(limit).is_err() {
-            return None;
-        }
+        self.wait_within(limit).ok()?;
         let core = self.core.as_ref()?;
         core.signal.wait(deadline, || core.consumers.outcome(consumer, self.sequence))
     }

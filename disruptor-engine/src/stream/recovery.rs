@@ -47,16 +47,6 @@ enum Recovery {
     DiskFull(Suspended),
 }
 
-impl Recovery {
-    /// Returns how long to pause before the next attempt.
-    fn next_pause(&self, backoff: &mut Backoff) -> Duration {
-        match self {
-            Self::Unopened | Self::Open(_) => backoff.next_delay(),
-            Self::DiskFull(_) => backoff.next_delay().min(MAX_PAUSE_FOR_ROOM),
-        }
-    }
-}
-
 impl StreamCore {
     /// Runs the journal's writer, and starts a new one after each failure, until the stream is closed or goes
     /// idle.
@@ -112,9 +102,11 @@ impl StreamCore {
         };
         let mut backoff = REOPEN_BACKOFF;
         loop {
-            let pause = recovery.next_pause(&mut backoff);
-            let is_closed = self.signal.wait_until(Some(Instant::now() + pause), || self.is_closed());
-            if is_closed {
+            let mut pause = backoff.next_delay();
+            if matches!(recovery, Recovery::DiskFull(_)) {
+                pause = pause.min(MAX_PAUSE_FOR_ROOM);
+            }
+            if self.signal.wait_until(Some(Instant::now() + pause), || self.is_closed()) {
                 return None;
             }
             match self.try_recover(recovery, epoch) {
@@ -195,7 +187,9 @@ impl StreamCore {
             // waiting publishers get their answers.
             let first_lost = write_ahead_end.unwrap_or(self.synced());
             self.signal.record_loss(failed_epoch, first_lost);
-            return Err(removed_or_replaced(&path));
+            let reason =
+                "its files were removed or replaced while the stream was open; restore them, and restart";
+            return Err(Error::io("reopen", &path)(std::io::Error::other(reason)));
         };
         let first_lost = write_ahead_end.unwrap_or(journal.next_sequence());
         self.forget_lost_events(first_lost);
@@ -211,8 +205,7 @@ impl StreamCore {
     fn open_unless_missing(&self, path: &Path) -> Result<Option<Suspended>, Error> {
         // Check first, because opening a missing journal would create an empty one. If the check itself
         // fails, try to open the journal anyway.
-        let exists = path.try_exists().unwrap_or(true);
-        if !exists {
+        if !path.try_exists().unwrap_or(true) {
             return Ok(None);
         }
         open_suspended(&self.options, &self.directory).map(Some).map_err(|error| self.record_if_damage(error))
@@ -265,10 +258,4 @@ impl StreamCore {
         journal.apply_retention()?;
         Ok(self.open_queue(journal, epoch))
     }
-}
-
-/// Returns the error for a journal that is missing, or that lacks events which it had.
-fn removed_or_replaced(journal: &Path) -> Error {
-    let reason = "its files were removed or replaced while the stream was open; restore them, and restart";
-    Error::io("reopen", journal)(std::io::Error::other(reason))
 }

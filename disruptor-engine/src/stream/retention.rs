@@ -126,8 +126,7 @@ impl StreamCore {
     /// Returns the sequence below which a leader may propose to remove the events of the journal `tail`.
     pub(super) fn expirable_end(&self, tail: &Tail) -> Sequence {
         // Relaxed: see the store in `suspend_expiry`.
-        let is_suspended = self.retention.is_expiry_suspended.load(Ordering::Relaxed);
-        if is_suspended { 0 } else { tail.expirable() }
+        if self.retention.is_expiry_suspended.load(Ordering::Relaxed) { 0 } else { tail.expirable() }
     }
 
     /// Opens a reader at the oldest event, and tries again if retention removes that event meanwhile. Returns
@@ -137,8 +136,7 @@ impl StreamCore {
         loop {
             let first = tail.first_sequence().ok()?;
             let reader = tail.follow(first).ok();
-            let is_still_oldest = tail.first_sequence().ok()? == first;
-            if is_still_oldest {
+            if tail.first_sequence().ok()? == first {
                 return reader;
             }
         }
@@ -148,14 +146,12 @@ impl StreamCore {
     /// stream can then rebuild their message ids after a restart. Only the last `Options::id_window` events
     /// are held.
     pub(super) fn hold_retention(&self, duration: Duration) {
-        let events_can_expire = self.retention_period().is_some();
-        if !events_can_expire {
+        if self.retention_period().is_none() {
             return;
         }
         let until = Instant::now() + duration;
         let mut holds = lock(&self.retention.holds);
-        let is_held_already = holds.back().is_some_and(|last| last.until >= until);
-        if is_held_already {
+        if holds.back().is_some_and(|last| last.until >= until) {
             return;
         }
         let first = self.signal.committed();
@@ -229,8 +225,7 @@ impl StreamCore {
     fn hide_on_standby(&self, proposed: Sequence) {
         // Some consumers, such as groups, can skip the events below `proposed`. Others, such as a service,
         // can't, so the events that they still need stay visible.
-        let skippable_below = proposed;
-        let first_needed = self.consumers.first_needed(skippable_below).unwrap_or(Sequence::MAX);
+        let first_needed = self.consumers.first_needed(proposed).unwrap_or(Sequence::MAX);
         let mut state = lock(&self.retention.state);
         // The caller read the role and `proposed` before this lock was taken, so they may have changed.
         let is_still_current = !state.leads && state.proposed == proposed;
@@ -279,8 +274,7 @@ impl StreamCore {
     fn read_retention_note(&self) -> Option<Sequence> {
         let note = self.consumers.get(RETENTION_NOTE)?;
         let Ok(Some((_, bytes))) = note.load_snapshot() else { return None };
-        let encoded: [u8; 8] = bytes.try_into().ok()?;
-        Some(Sequence::from_le_bytes(encoded))
+        bytes.try_into().ok().map(Sequence::from_le_bytes)
     }
 
     /// Sets whether this replica is the leader, which decides which events all replicas keep. Does nothing
@@ -373,9 +367,7 @@ impl StreamCore {
         if state.pauses > 0 || is_outdated {
             return None;
         }
-        let was_hidden_below = state.hidden_below;
-        state.hidden_below = first;
-        Some(was_hidden_below)
+        Some(std::mem::replace(&mut state.hidden_below, first))
     }
 
     /// Lets the journal remove the events below `state.proposed`, if the leader's proposal to do so is

@@ -20,7 +20,7 @@ use crate::damage::Findings;
 use crate::envelope::Event;
 use crate::fields::{Fields, put_bytes};
 use crate::lock::lock;
-use crate::stream::{Receipt, StreamCore, wait_until};
+use crate::stream::{StreamCore, wait_until};
 use crate::{Error, Message, PublishError, Publisher, files};
 
 /// The timer file is rewritten after this many events, but at most once per [`MIN_SAVE_DELAY`]. As a result,
@@ -90,25 +90,6 @@ impl Pending {
         let events_since_save = self.committed - self.covered_end;
         let pending_timers = self.schedule.len() as Sequence;
         events_since_save >= SAVE_INTERVAL_EVENTS.max(pending_timers)
-    }
-
-    /// Records that all events below `committed` are committed. Returns true only at the moment when the
-    /// timer file begins to need saving, so that the caller wakes the timer thread just once.
-    fn advance_committed(&mut self, committed: Sequence) -> bool {
-        let needed_saving = self.has_many_unsaved();
-        self.committed = self.committed.max(committed);
-        !needed_saving && self.has_many_unsaved()
-    }
-
-    /// Moves the timers whose events are below `committed` from `uncommitted` to `schedule`, where they can
-    /// fire. Returns whether there were any.
-    fn activate_below(&mut self, committed: Sequence) -> bool {
-        let activated: Vec<_> = self.uncommitted.extract_if(.., |timer| timer.sequence < committed).collect();
-        let has_any = !activated.is_empty();
-        for timer in activated {
-            self.schedule.insert(timer.sequence, timer.due, timer.stored);
-        }
-        has_any
     }
 }
 
@@ -258,8 +239,17 @@ impl Timers {
     /// timer thread if these events have set new timers, or if the timer file now needs saving.
     pub(crate) fn commit(&self, committed: Sequence) {
         let mut pending = lock(&self.pending);
-        let now_needs_saving = pending.advance_committed(committed);
-        let has_new_timers = pending.activate_below(committed);
+
+        // Wake the timer thread only at the moment when the file begins to need saving.
+        let needed_saving = pending.has_many_unsaved();
+        pending.committed = pending.committed.max(committed);
+        let now_needs_saving = !needed_saving && pending.has_many_unsaved();
+        let Pending { uncommitted, schedule, .. } = &mut *pending;
+        let mut has_new_timers = false;
+        for timer in uncommitted.extract_if(.., |timer| timer.sequence < committed) {
+            schedule.insert(timer.sequence, timer.due, timer.stored);
+            has_new_timers = true;
+        }
         drop(pending);
         if has_new_timers || now_needs_saving {
             self.wake();
@@ -380,10 +370,7 @@ impl Work {
         }
         // The thread's last work may have included a save, and saves shouldn't follow each other closely.
         let until_save = MIN_SAVE_DELAY.saturating_sub(worked_at.elapsed());
-        match until_timer {
-            Some(until_timer) => Some(until_timer.min(until_save)),
-            None => Some(until_save),
-        }
+        Some(until_timer.map_or(until_save, |until_timer| until_timer.min(until_save)))
     }
 }
 
@@ -398,9 +385,9 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
         core.update_retention();
         let work = Work::of(core);
         let time_left = work.time_left(worked_at);
-        let is_due = time_left == Some(Duration::ZERO);
-        if !is_due {
-            wait_for_work(core, work, time_left, must_exit);
+        if time_left != Some(Duration::ZERO) {
+            let deadline = time_left.map(|left| Instant::now() + left.min(MAX_WAIT));
+            wait_until(&core.timers.changed, deadline, || Work::of(core) != work || must_exit());
             continue;
         }
         // The stream can't go idle while this lock is held.
@@ -410,8 +397,10 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
             return;
         }
         worked_at = Instant::now();
-        if !fire_and_save(core, &mut publisher) {
-            wait_before_retry(core);
+        let has_fired_all = core.is_standby() || fire(core, &mut publisher);
+        // A timer that can't fire must not keep the file from being saved, because retention waits for that.
+        if core.timers.save_if_outdated().is_err() || !has_fired_all {
+            wait_until(&core.timers.changed, Some(Instant::now() + RETRY_DELAY), || core.is_closed());
         }
     }
     // If the stream is closing, save the file one last time. A retired thread must not write anything.
@@ -421,65 +410,32 @@ pub(crate) fn run(core: &Arc<StreamCore>, generation: u64) {
     }
 }
 
-/// Sleeps for `time_left`, or without a limit if that is `None`. Wakes early if the thread's work changes
-/// from `work`, or if the thread must exit.
-fn wait_for_work(core: &StreamCore, work: Work, time_left: Option<Duration>, must_exit: impl Fn() -> bool) {
-    let deadline = time_left.map(|left| Instant::now() + left.min(MAX_WAIT));
-    wait_until(&core.timers.changed, deadline, || Work::of(core) != work || must_exit());
-}
-
-fn wait_before_retry(core: &StreamCore) {
-    wait_until(&core.timers.changed, Some(Instant::now() + RETRY_DELAY), || core.is_closed());
-}
-
-/// Fires the timers that are due, and saves the file if it is outdated. Returns whether both succeeded.
-fn fire_and_save(core: &StreamCore, publisher: &mut Publisher) -> bool {
-    // A standby fires nothing, and only gets here to save the file.
-    let has_fired_all = core.is_standby() || fire(core, publisher);
-    // A timer that can't fire must not keep the file from being saved, because retention waits for that.
-    let is_saved = core.timers.save_if_outdated().is_ok();
-    has_fired_all && is_saved
-}
-
-/// A timer whose event is published, but may still be lost.
-struct Firing {
-    timer: Sequence,
-    receipt: Receipt,
-}
-
 /// Publishes all timers that are due, and removes them once their events are committed. Returns false if any
 /// of them must be tried again.
 fn fire(core: &StreamCore, publisher: &mut Publisher) -> bool {
     let due = lock(&core.timers.pending).schedule.due(SystemTime::now());
-    let mut firings = publish_timers(publisher, &due);
-    // A timer has fired only once its event is committed. Waiting for the last receipt alone isn't enough:
-    // - The journal may have failed between two events, and lost the earlier one.
-    // - The last event may have been dropped as a duplicate. Its receipt is then that of the older original.
-    firings.retain(|firing| firing.receipt.wait().is_ok());
-    let mut pending = lock(&core.timers.pending);
-    pending.fired_since_save += firings.len();
-    for firing in &firings {
-        pending.schedule.remove(firing.timer);
-    }
-    firings.len() == due.len()
-}
-
-/// Publishes the events of these timers, without waiting for their commit. Returns the timers for which that
-/// has succeeded.
-fn publish_timers(publisher: &mut Publisher, timers: &[(Sequence, Box<[u8]>)]) -> Vec<Firing> {
     let mut firings = Vec::new();
-    for (sequence, stored) in timers {
+    for (sequence, stored) in &due {
         let event = Event::decode(*sequence, stored).expect("it was decoded before");
         // The id records in the journal which timer has fired, and lets the stream drop a repeated firing as
         // a duplicate. With `time: None`, the event gets the time at which it is published.
         let id = format!("timer/{sequence}");
         match publisher.publish(Message { due: None, time: None, ..event.message() }.id(&id)) {
-            Ok(receipt) => firings.push(Firing { timer: *sequence, receipt }),
+            Ok(receipt) => firings.push((*sequence, receipt)),
             // The event doesn't fit into a segment. Its timer stays pending until the stream is opened with
             // larger segments, and the other timers can still fire.
             Err(PublishError::TooLarge { .. }) => {}
             Err(_) => break,
         }
     }
-    firings
+    // A timer has fired only once its event is committed. Waiting for the last receipt alone isn't enough:
+    // - The journal may have failed between two events, and lost the earlier one.
+    // - The last event may have been dropped as a duplicate. Its receipt is then that of the older original.
+    firings.retain(|(_, receipt)| receipt.wait().is_ok());
+    let mut pending = lock(&core.timers.pending);
+    pending.fired_since_save += firings.len();
+    for (timer, _) in &firings {
+        pending.schedule.remove(*timer);
+    }
+    firings.len() == due.len()
 }

@@ -94,11 +94,11 @@ impl Stream {
     pub fn flush(&self) -> impl Future<Output = ()> + Send + use<> {
         self.core.hurry();
         // Take the next sequence now, so that the future doesn't wait for events that are published later.
-        let sync_future = if self.core.has_lingered.get() {
-            Some(wait_until_synced(Arc::clone(&self.core), self.next_sequence()))
-        } else {
-            None
-        };
+        let sync_future = self
+            .core
+            .has_lingered
+            .get()
+            .then(|| wait_until_synced(Arc::clone(&self.core), self.next_sequence()));
         async move {
             if let Some(sync_future) = sync_future {
                 sync_future.await;

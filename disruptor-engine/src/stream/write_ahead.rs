@@ -246,8 +246,7 @@ impl Unwritten {
             batches.extend(committed_batches.cloned());
             return Some(Taken::Events);
         }
-        let may_commit_more = inner.may_commit_more(committed);
-        if is_closed && !may_commit_more { Some(Taken::End) } else { None }
+        (is_closed && !inner.may_commit_more(committed)).then_some(Taken::End)
     }
 
     /// Asks the journal's thread to write the committed events below `end` now.
@@ -316,10 +315,8 @@ impl StreamCore {
         match self.get_queue_or_wake() {
             // Here `Full` isn't a failure. It means "not awake yet, try again".
             Ok(_) | Err(PublishError::Full) => Ok(()),
-            Err(PublishError::Closed) => {
-                // After the stream is closed, the journal's thread still writes its last events.
-                if self.has_stopped_writing() { Err(PublishError::Closed) } else { Ok(()) }
-            }
+            // After the stream is closed, the journal's thread still writes its last events.
+            Err(PublishError::Closed) if !self.has_stopped_writing() => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -378,34 +375,24 @@ impl StreamCore {
             // This looks at every event, so it runs after `inner` is unlocked.
             self.remember_ids_and_timers(batch);
         }
-        self.announce_commit(end);
-        if is_write_due {
-            self.start_due_write(unwritten);
-        } else if self.is_closed() {
-            // Wake the journal's thread anyway, because in a closed stream it waits for the last commits.
-            unwritten.changed.notify(usize::MAX);
-        }
-        Ok(())
-    }
-
-    /// Lets the readers and the publishers know that the events below `end` are committed.
-    fn announce_commit(&self, end: Sequence) {
         // The write-ahead log has replicated the events below `end`, so move the confirmer there.
         if let Some(confirmer) = &self.confirmer {
             confirmer.move_to(end);
         }
         self.latencies.record_commit(end);
         self.commit(end);
-    }
-
-    /// Tells the journal's thread that a write is due. An idle stream has no such thread, so it is woken
-    /// first.
-    fn start_due_write(&self, unwritten: &Unwritten) {
-        if self.is_idle() {
-            // If the stream may not wake now, the next commit or flush tries again.
-            let _ = self.get_queue_or_wake();
+        if is_write_due {
+            // An idle stream has no journal thread, so it is woken first.
+            if self.is_idle() {
+                // If the stream may not wake now, the next commit or flush tries again.
+                let _ = self.get_queue_or_wake();
+            }
+            unwritten.changed.notify(usize::MAX);
+        } else if self.is_closed() {
+            // Wake the journal's thread anyway, because in a closed stream it waits for the last commits.
+            unwritten.changed.notify(usize::MAX);
         }
-        unwritten.changed.notify(usize::MAX);
+        Ok(())
     }
 
     /// Appends one of the leader's batches to a standby's unwritten events. Fails if this stream isn't a
@@ -519,7 +506,12 @@ impl WriteAhead {
         // The queue may hold an empty batch, such as one that it had only prepared for further events.
         let batches: Vec<_> = taken.batches.drain(..).filter(|it| !it.is_empty()).map(Arc::new).collect();
         for batch in &batches {
-            self.register_timers(batch);
+            // Timers can't fire until they are committed.
+            for (sequence, event) in (batch.first()..).zip(batch.iter()) {
+                if Event::is_timer(event) {
+                    self.core.timers.add_uncommitted(sequence, event);
+                }
+            }
             unwritten.push(Arc::clone(batch));
         }
         let events = first..unwritten.end;
@@ -527,16 +519,6 @@ impl WriteAhead {
             unwritten.unsynced.push_back(Unsynced { events, since });
         }
         batches
-    }
-
-    /// Adds the timers among a batch's events to the stream's timers. They can't fire until they are
-    /// committed.
-    fn register_timers(&self, batch: &Batch) {
-        for (sequence, event) in (batch.first()..).zip(batch.iter()) {
-            if Event::is_timer(event) {
-                self.core.timers.add_uncommitted(sequence, event);
-            }
-        }
     }
 
     /// Announces that this machine's write-ahead log has synced the events below `end`. The log must have

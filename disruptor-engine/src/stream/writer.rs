@@ -71,7 +71,7 @@ impl RetentionSchedule {
         // The first run is due at once. An idle stream may have woken only to apply retention, or the disk
         // may be full.
         let due_at = period.map(|_| Instant::now());
-        let shared_tail = if core.options.shares_retention { Some(journal.tail()) } else { None };
+        let shared_tail = core.options.shares_retention.then(|| journal.tail());
         Self { period, due_at, shared_tail, expirable_end_at_last_run: 0 }
     }
 
@@ -88,48 +88,6 @@ impl RetentionSchedule {
     fn expirable_end(&self, core: &StreamCore) -> Sequence {
         self.shared_tail.as_ref().map_or(0, |tail| core.expirable_end(tail))
     }
-}
-
-/// Decides when the writer checks whether the stream can go idle.
-struct IdleCheck<'a> {
-    activity: &'a mut Activity,
-    due_at: Instant,
-}
-
-impl<'a> IdleCheck<'a> {
-    fn new(activity: &'a mut Activity) -> Self {
-        let due_at = activity.next_check();
-        Self { activity, due_at }
-    }
-
-    /// Once `due_at` is reached, tries to begin going idle, which closes the stream's queue.
-    ///
-    /// On success, returns a guard that pauses the stream's timer thread. Returns `None` if the stream stays
-    /// active.
-    fn begin_suspension_if_due<'core>(
-        &mut self,
-        now: Instant,
-        core: &'core StreamCore,
-        journal: &Journal,
-    ) -> Option<MutexGuard<'core, ()>> {
-        if now < self.due_at {
-            return None;
-        }
-        let paused_timers = core.begin_suspension(self.activity, journal);
-        if paused_timers.is_none() {
-            self.due_at = self.activity.next_check();
-        }
-        paused_timers
-    }
-}
-
-/// What the writer keeps of the written batches, to prepare the next one.
-struct Leftovers {
-    /// The size of the last batch. The next one is likely as large.
-    last_batch_bytes: usize,
-    last_batch_events: usize,
-    /// A batch that no reader holds, so that its buffers can be reused.
-    reusable: Option<Batch>,
 }
 
 impl StreamCore {
@@ -196,9 +154,9 @@ impl Writer {
     fn write_until_stopped(mut self, activity: Option<&mut Activity>) -> Result<Stopped, String> {
         let core = Arc::clone(&self.core);
         let mut retention = RetentionSchedule::new(&core, &self.journal);
-        let mut idle_check = activity.map(IdleCheck::new);
+        let mut idle_check = activity.map(|activity| (activity.next_check(), activity));
         loop {
-            let idle_check_at = idle_check.as_ref().map(|check| check.due_at);
+            let idle_check_at = idle_check.as_ref().map(|(due_at, _)| *due_at);
             let deadline = [retention.due_at, idle_check_at].into_iter().flatten().min();
             // After a failed write, close the queue at once, so that it accepts no further events.
             let taken = self.write_next(&core, deadline).inspect_err(|_| self.queue.close())?;
@@ -215,10 +173,13 @@ impl Writer {
             if retention.is_due(&core, now) {
                 self.apply_retention(&mut retention);
             }
-            if let Some(check) = &mut idle_check
-                && let Some(paused_timers) = check.begin_suspension_if_due(now, &core, &self.journal)
+            if let Some((due_at, activity)) = &mut idle_check
+                && *due_at <= now
             {
-                return self.go_idle(paused_timers, retention);
+                if let Some(paused_timers) = core.begin_suspension(activity, &self.journal) {
+                    return self.go_idle(paused_timers, retention);
+                }
+                *due_at = activity.next_check();
             }
         }
     }
@@ -260,8 +221,7 @@ impl Writer {
             return self.write_committed(unwritten, deadline);
         }
         // Backpressure: write nothing while a consumer exceeds the lag that it has set as its limit.
-        let consumers_keep_up = core.wait_for_lagging_consumers(self.journal.next_sequence(), deadline);
-        if !consumers_keep_up {
+        if !core.wait_for_lagging_consumers(self.journal.next_sequence(), deadline) {
             return Ok(Taken::Nothing);
         }
         let taken = self.queue.take(&mut self.waiting, core.options.wait, deadline);
@@ -278,7 +238,16 @@ impl Writer {
         let end = self.waiting.batches.last().map_or(first, Batch::end);
         self.append_waiting(end)?;
         self.waiting.reservations.clear();
-        let Leftovers { last_batch_bytes, last_batch_events, reusable } = self.hand_to_readers();
+        let batches = &mut self.waiting.batches;
+        let last_batch_bytes = batches.last().map_or(0, Batch::size);
+        let last_batch_events = batches.last().map_or(0, |batch| batch.ends().len());
+        // The batches reach the cache before the sync is announced, so that live consumers find them there.
+        let mut reusable = None;
+        for batch in batches.drain(..) {
+            let freed =
+                if self.core.has_live_consumers() { self.core.batch_cache.push(batch) } else { Some(batch) };
+            reusable = freed.or(reusable);
+        }
         self.announce_sync(first..end);
         if last_batch_bytes < FULL_BATCH_BYTES {
             // Prepare an empty batch with as much room as the last one needed. The next `Queue::take` swaps
@@ -287,23 +256,6 @@ impl Writer {
         }
         self.index_trigger.start_indexing_if_due(&self.core);
         Ok(())
-    }
-
-    /// Moves the written batches from `waiting` to `batch_cache`, from which consumers read new events.
-    /// Skips the cache if no consumer reads it. Returns what the caller needs to prepare the next batch.
-    fn hand_to_readers(&mut self) -> Leftovers {
-        let batches = &mut self.waiting.batches;
-        let last_batch_bytes = batches.last().map_or(0, Batch::size);
-        let last_batch_events = batches.last().map_or(0, |batch| batch.ends().len());
-        let mut reusable = None;
-        for batch in batches.drain(..) {
-            let freed =
-                if self.core.has_live_consumers() { self.core.batch_cache.push(batch) } else { Some(batch) };
-            if freed.is_some() {
-                reusable = freed;
-            }
-        }
-        Leftovers { last_batch_bytes, last_batch_events, reusable }
     }
 
     /// Tells the queue and the stream that `events` are on disk, and records the latency of their sync.

@@ -106,8 +106,7 @@ impl<T: Task> Supervisor<T> {
             if sequence == begin {
                 self.progress.begin_batch(now);
             }
-            let offer = self.offer_or_count(found, sequence, tally)?;
-            if offer == Offer::Deferred {
+            if self.offer_or_count(found, sequence, tally)? == Offer::Deferred {
                 // The next batch reads this event again.
                 self.consumer.next = sequence;
                 return Ok(StopCause::Deferred);

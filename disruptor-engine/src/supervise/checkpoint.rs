@@ -26,14 +26,6 @@ use super::state::Mark;
 use super::{Failure, Supervisor, Task, catch};
 use crate::error::Error;
 
-/// What a task has done with the state in its snapshot.
-#[derive(PartialEq, Eq)]
-enum Load {
-    Loaded,
-    /// The task has started without state, and doesn't support snapshots.
-    Ignored,
-}
-
 fn is_unsupported(error: &BoxError) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::Unsupported)
 }
@@ -53,27 +45,22 @@ impl<T: Task> Supervisor<T> {
         self.window = Default::default();
         let starts_stateful = self.task.start(self.handled.position)?;
         // This is `None` for a stateless task, which has nothing to replay.
-        let replay_from = self.restore(starts_stateful)?;
+
+        // Load a snapshot even if `starts_stateful` is false: a task with an empty state can seem stateless.
+        let replay_from = match self.named.load_snapshot() {
+            Ok(Some((replay_from, state))) => {
+                self.restore_from_snapshot(replay_from, &state, starts_stateful)?
+            }
+            Ok(None) => self.restore_without_snapshot(starts_stateful)?,
+            Err(Error::Damaged { reason, .. }) => return Err(self.snapshot_error(reason, starts_stateful)),
+            Err(other) => return Err(retried_without_limit(other)),
+        };
         self.consumer.next = replay_from.unwrap_or(self.handled.position);
         self.snapshots.restart_at(self.consumer.next);
         // A task that has loaded a snapshot has state, even if it has started stateless.
         self.has_state = Some(replay_from.is_some());
         self.progress.set_starting(false);
         Ok(())
-    }
-
-    /// Loads the task's snapshot, if there is one. Returns the event at which the replay must begin, or
-    /// `None` if the task is stateless.
-    fn restore(&mut self, starts_stateful: bool) -> Result<Option<Sequence>, Failure> {
-        match self.named.load_snapshot() {
-            // Load it even if `starts_stateful` is false: a task with an empty state can seem stateless.
-            Ok(Some((replay_from, state))) => {
-                self.restore_from_snapshot(replay_from, &state, starts_stateful)
-            }
-            Ok(None) => self.restore_without_snapshot(starts_stateful),
-            Err(Error::Damaged { reason, .. }) => Err(self.snapshot_error(reason, starts_stateful)),
-            Err(other) => Err(retried_without_limit(other)),
-        }
     }
 
     /// Loads a snapshot's `state` into the task. The state includes the events below `replay_from`.
@@ -87,7 +74,12 @@ impl<T: Task> Supervisor<T> {
     ) -> Result<Option<Sequence>, Failure> {
         let Mark { position, counts } = self.handled;
         self.progress.set_replay_lag(position - replay_from);
-        if self.load_state(state, starts_stateful)? == Load::Ignored {
+        // A task that has no state now, and doesn't implement `load`, ignores the snapshot.
+        let is_loaded = catch(|| match self.task.load(state) {
+            Err(error) if !starts_stateful && is_unsupported(&error) => Ok(false),
+            loaded => loaded.map(|()| true),
+        });
+        if !is_loaded.map_err(|reason| self.snapshot_error(&reason, starts_stateful))? {
             self.progress.set_replay_lag(0);
             return Ok(None);
         }
@@ -117,16 +109,6 @@ impl<T: Task> Supervisor<T> {
         // all events after a snapshot.
         self.save_snapshot(first_received)?;
         Ok(Some(first_received))
-    }
-
-    fn load_state(&mut self, state: &[u8], starts_stateful: bool) -> Result<Load, Failure> {
-        let result = catch(|| match self.task.load(state) {
-            Ok(()) => Ok(Load::Loaded),
-            // Only a task with state has to support snapshots.
-            Err(error) if !starts_stateful && is_unsupported(&error) => Ok(Load::Ignored),
-            Err(error) => Err(error),
-        });
-        result.map_err(|reason| self.snapshot_error(&reason, starts_stateful))
     }
 
     /// Returns the sequence of the first event that the task ever received.

@@ -45,12 +45,6 @@ struct Wait {
     deadline: Option<Instant>,
 }
 
-impl Wait {
-    fn has_expired(self) -> bool {
-        self.deadline.is_some_and(|deadline| deadline <= Instant::now())
-    }
-}
-
 /// Why a supervisor has stopped waiting for its stream to become idle.
 #[derive(PartialEq, Eq)]
 enum Ending {
@@ -71,9 +65,7 @@ impl<T: Task> Supervisor<T> {
             return Poll::Ready(());
         };
         let mut keeps_thread_until = Instant::now();
-        let was_parked = parking.wake_ups.is_some();
-        if was_parked {
-            parking.wake_ups = None;
+        if parking.wake_ups.take().is_some() {
             keeps_thread_until += MIN_THREAD_TIME;
         }
         loop {
@@ -88,13 +80,13 @@ impl<T: Task> Supervisor<T> {
                 }
                 Step::Backoff(until) => Wait { step, deadline: Some(until) },
             };
-            let has_wait_ended = self.wait_while_stream_is_active(wait) != Some(Ending::StreamIsIdle);
-            if has_wait_ended {
+            if self.wait_while_stream_is_active(wait) != Some(Ending::StreamIsIdle) {
                 continue;
             }
             // The stream has become idle. Wait on this thread until parking is allowed, and then try to park.
             let parks_at = self.earliest_park_time(parking, &policy).max(keeps_thread_until);
-            self.wait_on_thread(wait, parks_at);
+            let ends_at = wait.deadline.map_or(parks_at, |deadline| deadline.min(parks_at));
+            self.consumer.core.signal.wait_until(Some(ends_at), || self.is_interrupted(wait));
             if self.try_park(wait, parking, &policy, waker) {
                 return Poll::Pending;
             }
@@ -122,26 +114,19 @@ impl<T: Task> Supervisor<T> {
         })
     }
 
-    /// Waits on this thread until the wait is over, but at most until `limit`.
-    fn wait_on_thread(&self, wait: Wait, limit: Instant) {
-        let ends_at = wait.deadline.map_or(limit, |deadline| deadline.min(limit));
-        self.consumer.core.signal.wait_until(Some(ends_at), || self.is_interrupted(wait));
-    }
-
     /// Prepares the supervisor to give up its thread for the rest of `wait`. Returns true if `waker` will be
     /// woken at the stream's next change, or at `wait.deadline`. Returns false if the supervisor must keep
     /// its thread.
     fn try_park(&mut self, wait: Wait, parking: &mut Parking, policy: &IdlePolicy, waker: &Waker) -> bool {
         let mut listener = self.consumer.core.signal.listen();
         // Check after registering the listener, so that a change that happened just before isn't missed.
-        if self.is_interrupted(wait) || wait.has_expired() {
+        if self.is_interrupted(wait) || wait.deadline.is_some_and(|deadline| deadline <= Instant::now()) {
             return false;
         }
         // The wait isn't over. Save it, even if this returns false below, so that `run_until_idle` resumes
         // it. Otherwise the next step would run at once, and cut a backoff short.
         parking.unfinished_wait = Some(wait.step);
-        let is_stream_active_again = !self.consumer.core.is_idle();
-        if is_stream_active_again {
+        if !self.consumer.core.is_idle() {
             return false;
         }
         // Polling the listener registers `waker`.

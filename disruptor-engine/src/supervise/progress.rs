@@ -272,7 +272,7 @@ impl Progress {
             state: life.state,
             position: position.unsigned_abs(),
             counts: Default::default(),
-            lag: self.lag(position, end),
+            lag: (end - position).max(0).unsigned_abs() + self.replaying.load(Ordering::Relaxed),
             handled,
             withheld: self.withheld.load(Ordering::Relaxed),
             per_second: lock(&self.rate).update(handled),
@@ -291,12 +291,6 @@ impl Progress {
             histogram,
             thread: None,
         }
-    }
-
-    /// Counts the events from `position` to `end`, and those that a replay still has to read.
-    fn lag(&self, position: Sequence, end: Sequence) -> u64 {
-        let unhandled = (end - position).max(0).unsigned_abs();
-        unhandled + self.replaying.load(Ordering::Relaxed)
     }
 
     /// Returns how long ago `batch_began` or `batch_ended` was, or `None` if there was no such batch yet.

@@ -66,8 +66,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Whether the wait after a [`Step::Idle`] is over.
     pub(super) fn has_work(&self) -> bool {
-        let has_reports_to_apply = !self.window.is_empty() && self.task.has_reports();
-        if has_reports_to_apply {
+        if !self.window.is_empty() && self.task.has_reports() {
             return true;
         }
         if self.window.is_full {
@@ -137,7 +136,9 @@ impl<T: Task> Supervisor<T> {
                 Ok(if has_more_work { Step::Busy } else { self.idle_step(now) })
             }
             Plan::Pause(awaited) => {
-                self.pause_until_committed(awaited)?;
+                self.store_position()?;
+                self.awaited = Some(awaited);
+                self.progress.set_state(AgentState::Paused);
                 Ok(self.idle_step(now))
             }
             Plan::Restart => {
@@ -156,8 +157,7 @@ impl<T: Task> Supervisor<T> {
         if was_paused {
             self.progress.set_state(AgentState::Running);
         }
-        let had_events = self.handle_batch(max_events, now)?;
-        if had_events {
+        if self.handle_batch(max_events, now)? {
             return Ok(Step::Busy);
         }
         if self.consumer.has_ended() {
@@ -166,21 +166,12 @@ impl<T: Task> Supervisor<T> {
         Ok(self.idle_step(now))
     }
 
-    /// Stores the position, and pauses the task until the event `awaited` is committed.
-    fn pause_until_committed(&mut self, awaited: Sequence) -> Result<(), Failure> {
-        self.store_position()?;
-        self.awaited = Some(awaited);
-        self.progress.set_state(AgentState::Paused);
-        Ok(())
-    }
-
     /// Returns a `Step::Idle` whose deadline is the earlier of two times: when the task wants to run again,
     /// and when the position must be stored.
     #[inline]
     fn idle_step(&self, now: Instant) -> Step {
         let task_deadline = self.task.wake_within().and_then(|time| now.checked_add(time));
-        let earliest_deadline = [task_deadline, self.store_deadline()].into_iter().flatten().min();
-        Step::Idle(earliest_deadline)
+        Step::Idle([task_deadline, self.store_deadline()].into_iter().flatten().min())
     }
 
     /// Starts the task if it isn't started, and reports it as running again once it has overcome a failure.
@@ -248,9 +239,17 @@ impl<T: Task> Supervisor<T> {
             self.schedule_restart();
         }
         let Reaction { reason, halts, backs_off } = self.deal_with_suspect(batch.suspect, failure);
-        self.halted_at = if halts { Some(failed_at) } else { None };
+        self.halted_at = halts.then_some(failed_at);
         self.progress.fail(reason, halts);
-        self.rewind_for_retry(batch.begin, failure);
+
+        self.is_retrying = true;
+        self.consumer.next = batch.begin;
+        if matches!(failure.cause(), Failure::Rewind(_)) {
+            // The work since `self.stored` may be lost, so repeat it. The restart moves `consumer.next` back
+            // to that position too.
+            self.set_position(self.stored);
+            self.schedule_restart();
+        }
         let delay = if backs_off { self.retry.delay(failure) } else { failure.min_delay() };
         if delay.is_zero() { Step::Busy } else { Step::Backoff(Instant::now() + delay) }
     }
@@ -285,19 +284,6 @@ impl<T: Task> Supervisor<T> {
         self.is_stateful() && (has_applied_events || may_have_applied_part)
     }
 
-    /// Makes the next step a retry from `batch_begin`. After a `Failure::Rewind`, the task restarts at the
-    /// stored position instead.
-    fn rewind_for_retry(&mut self, batch_begin: Sequence, failure: &Failure) {
-        self.is_retrying = true;
-        self.consumer.next = batch_begin;
-        if matches!(failure.cause(), Failure::Rewind(_)) {
-            // The work since `self.stored` may be lost, so repeat it. The restart moves `consumer.next` back
-            // to that position too.
-            self.set_position(self.stored);
-            self.schedule_restart();
-        }
-    }
-
     /// Decides how the supervisor reacts to a failure. `suspect` says which events may have caused it. A
     /// single suspect event becomes a dead letter once it has used up its attempts.
     fn deal_with_suspect(&mut self, suspect: Suspect, failure: &Failure) -> Reaction {
@@ -307,18 +293,17 @@ impl<T: Task> Supervisor<T> {
             return plain_retry;
         }
         match suspect {
-            Suspect::None => plain_retry,
             Suspect::Among(events) => {
                 // Retry these events one at a time, to find the one that fails.
                 self.isolated = events;
                 // Waiting can't cure a permanent failure, so such a failure needs no backoff.
                 Reaction { backs_off: !failure.is_permanent(), ..plain_retry }
             }
-            Suspect::Event(sequence) => {
-                // `gives_up` also counts this failed attempt.
-                let was_last_attempt = self.retry.gives_up(failure, sequence);
-                if was_last_attempt { self.try_dead_letter(sequence, plain_retry) } else { plain_retry }
+            // `gives_up` also counts this failed attempt.
+            Suspect::Event(sequence) if self.retry.gives_up(failure, sequence) => {
+                self.try_dead_letter(sequence, plain_retry)
             }
+            Suspect::Event(_) | Suspect::None => plain_retry,
         }
     }
 
@@ -335,13 +320,9 @@ impl<T: Task> Supervisor<T> {
             let reason = format!("{}; it can't become a dead letter: {}", retry.reason, error.reason());
             return Reaction { reason, ..retry };
         }
-        self.note_dead_letter(&retry.reason);
-        Reaction { backs_off: false, ..retry }
-    }
-
-    fn note_dead_letter(&mut self, reason: &str) {
         self.retry.reset();
         // A panic in the hook must not block the next events.
-        let _ = catch_panic(|| self.task.gave_up(reason));
+        let _ = catch_panic(|| self.task.gave_up(&retry.reason));
+        Reaction { backs_off: false, ..retry }
     }
 }

@@ -25,12 +25,17 @@ impl<T: Task> Supervisor<T> {
     pub(super) fn slide_window(&mut self, max_events: usize, now: Instant) -> Result<bool, Failure> {
         let window_before = self.events_in_window();
         self.progress.begin_batch(now);
-        // Let earlier events finish first, because `fill_window` may fail to read an event.
+        // Let earlier events finish first, because `add_slots_below` may fail to read an event.
         let mut has_reports = self.poll_task()?;
-        let is_deferred = self.fill_window(max_events)?;
+        let window_end = self.handled.position + max_events as Sequence;
+        let is_deferred = self.add_slots_below(window_end.min(self.consumer.next + MAX_READ_EVENTS))?;
+        // A failure rewinds the consumer to the retry point. Move that point past the window, so that no
+        // event enters the window twice.
+        self.set_retry_point(self.consumer.next);
         // Poll again, so that the task starts its work on the new events.
         has_reports |= self.poll_task()?;
-        self.window.is_full = self.must_await_report(max_events, is_deferred);
+        self.window.is_full =
+            !self.window.is_empty() && (is_deferred || self.window.slots.len() >= max_events);
         self.progress.end_batch();
         if is_deferred && self.window.is_empty() {
             // Normally a deferred event is offered again after the task's next report. With an empty window,
@@ -44,15 +49,6 @@ impl<T: Task> Supervisor<T> {
         self.handled.position..self.consumer.next
     }
 
-    /// Whether an event in the window must finish before the task takes another one. `is_deferred` says that
-    /// the task has just declined to take the next event.
-    fn must_await_report(&self, max_events: usize, is_deferred: bool) -> bool {
-        if self.window.is_empty() {
-            return false;
-        }
-        is_deferred || self.window.slots.len() >= max_events
-    }
-
     /// Lets the task start its work on the events in the window, and queues its reports of finished or failed
     /// events. Then applies all queued reports, which may move the position. Returns whether there were any.
     fn poll_task(&mut self) -> Result<bool, Failure> {
@@ -60,18 +56,6 @@ impl<T: Task> Supervisor<T> {
         let has_reports = !self.window.reports.is_empty();
         self.apply_reports()?;
         Ok(has_reports)
-    }
-
-    /// Passes new events to the task, until the window has `max_events`. Returns true if the task has
-    /// deferred one.
-    fn fill_window(&mut self, max_events: usize) -> Result<bool, Failure> {
-        let window_end = self.handled.position + max_events as Sequence;
-        let read_end = window_end.min(self.consumer.next + MAX_READ_EVENTS);
-        let is_deferred = self.add_slots_below(read_end)?;
-        // A failure rewinds the consumer to the retry point. Move that point past the window, so that no
-        // event enters the window twice.
-        self.set_retry_point(self.consumer.next);
-        Ok(is_deferred)
     }
 
     /// Sets the event to which the consumer rewinds if the current step fails.

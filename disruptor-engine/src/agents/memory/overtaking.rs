@@ -42,11 +42,9 @@ impl Overtaking {
     }
 
     fn has_unfinished_failure(&self, messages: &Range<Sequence>) -> bool {
-        self.failed.is_some_and(|failed| messages.contains(&failed) && !self.was_handled_early(failed))
-    }
-
-    fn was_handled_early(&self, sequence: Sequence) -> bool {
-        self.handled_early.binary_search(&sequence).is_ok()
+        self.failed.is_some_and(|failed| {
+            messages.contains(&failed) && self.handled_early.binary_search(&failed).is_err()
+        })
     }
 
     /// Records that the agent has handled this urgent message early, so that it is skipped in its turn.

@@ -13,11 +13,11 @@ pub(super) use notes::Notes;
 pub(super) use publisher::MemoryPublisher;
 
 use super::MessageType;
-use super::control::Control;
+
 use super::shared::Shared;
+use crate::Error;
 use crate::lock::lock;
 use crate::supervise::AgentState;
-use crate::{Error, PublishError, Receipt};
 
 /// The ring of an in-memory engine.
 pub(super) struct Ring<M: MessageType> {
@@ -67,12 +67,6 @@ pub(super) fn open<M: MessageType>(
 impl<M: MessageType> Ring<M> {
     pub(super) fn publisher(&self) -> MemoryPublisher<M> {
         MemoryPublisher::new(lock(&self.producer).clone(), Arc::clone(&self.notes))
-    }
-
-    /// Publishes a command for an agent, such as `Pause`. It travels through the ring, in order with the
-    /// other messages.
-    pub(super) fn control(&self, agent: &str, control: Control) -> Result<Receipt, PublishError> {
-        self.publisher().publish_control(agent, control)
     }
 
     /// Waits until the agents have handled all messages, including those that they publish themselves, and

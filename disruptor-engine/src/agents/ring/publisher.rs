@@ -158,7 +158,7 @@ impl<M: MessageType> MemoryPublisher<M> {
 
     /// Publishes a command for an agent, such as `Pause`. The command takes a sequence, so that it has a
     /// definite place among the messages.
-    pub(super) fn publish_control(&mut self, agent: &str, control: Control) -> Result<Receipt, PublishError> {
+    pub(crate) fn publish_control(&mut self, agent: &str, control: Control) -> Result<Receipt, PublishError> {
         let claim = self.producer.claim(1).map_err(|_| PublishError::Closed)?;
         // The command is stored beside the ring, in `notes`, and the claimed slot isn't written. Agents find
         // the sequence in `notes`, and so know to ignore the slot's contents.

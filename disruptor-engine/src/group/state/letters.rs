@@ -8,17 +8,11 @@ use crate::dead::{DeadLetters, Failed};
 use crate::group::GroupError;
 use crate::group::stored::LeaseTerm;
 
-/// A failed event, copied for its dead letter.
+/// A failed event, copied from its batch.
 struct Letter {
     sequence: Sequence,
     reason: String,
     stored: Vec<u8>,
-}
-
-impl Letter {
-    fn as_failed(&self) -> Failed<'_> {
-        Failed { sequence: self.sequence, reason: &self.reason, stored: &self.stored }
-    }
 }
 
 impl GroupState {
@@ -38,7 +32,11 @@ impl GroupState {
     /// all failed events get another attempt later, and the error is returned.
     fn write_next_letters(&mut self) -> Result<(), GroupError> {
         let letters = self.next_letters()?;
-        let failed = letters.iter().map(Letter::as_failed);
+        let failed = letters.iter().map(|Letter { sequence, reason, stored }| Failed {
+            sequence: *sequence,
+            reason,
+            stored,
+        });
         let written = DeadLetters::of(&self.core).and_then(|dead| dead.add(&self.name_in_letters, failed));
         if let Err(error) = written {
             let is_disk_failure = matches!(error, Error::Io { .. } | Error::Journal(_));

@@ -135,17 +135,11 @@ impl GroupState {
         self.dispatcher.position().min(oldest_to_load)
     }
 
-    /// Completes loading the group from its files. Does nothing once that is complete.
-    fn finish_loading(&mut self) -> Result<(), GroupError> {
-        self.ensure_inherited_term_is_sealed();
-        self.skipping_removed_events(Self::load_open_events)
-    }
-
     /// Completes loading the group, ends the leases whose time is up, and writes their dead letters.
     pub(super) fn refresh(&mut self) -> Result<(), GroupError> {
-        self.finish_loading()?;
-        let has_expired = self.dispatcher.expire(self.now());
-        if has_expired {
+        self.ensure_inherited_term_is_sealed();
+        self.skipping_removed_events(Self::load_open_events)?;
+        if self.dispatcher.expire(self.now()) {
             self.mark_unsaved();
         }
         self.write_dead_letters()

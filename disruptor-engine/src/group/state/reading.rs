@@ -31,10 +31,11 @@ impl GroupState {
     /// consumer doesn't exist.
     pub(in crate::group) fn upstream(&self) -> Result<Option<Arc<Named>>, GroupError> {
         let Some(after) = &self.options.after else { return Ok(None) };
-        match self.core.consumers.get(after) {
-            Some(upstream) => Ok(Some(upstream)),
-            None => Err(GroupError::NoUpstream { after: after.clone() }),
-        }
+        self.core
+            .consumers
+            .get(after)
+            .map(Some)
+            .ok_or_else(|| GroupError::NoUpstream { after: after.clone() })
     }
 
     /// Runs an operation that reads events. If it fails because retention has removed events that the group
@@ -49,19 +50,15 @@ impl GroupState {
         loop {
             match operation(self) {
                 Err(GroupError::Stream(ConsumeError::Gone { first, .. })) if first > self.position() => {
-                    self.expire_before(first);
+                    let expired =
+                        self.not_in_dispatcher.extract_if(.., |(sequence, _)| *sequence < first).count();
+                    self.dispatcher.counts.expired += expired as u64;
+                    self.dispatcher.forget_before(first);
+                    self.mark_unsaved();
                 }
                 result => return result,
             }
         }
-    }
-
-    /// Gives up the unfinished events below `first`, and counts them as expired.
-    fn expire_before(&mut self, first: Sequence) {
-        let expired = self.not_in_dispatcher.extract_if(.., |(sequence, _)| *sequence < first).count();
-        self.dispatcher.counts.expired += expired as u64;
-        self.dispatcher.forget_before(first);
-        self.mark_unsaved();
     }
 
     /// Moves the open events that were loaded from the group's files into the dispatcher, the oldest first.

@@ -45,11 +45,8 @@ impl GroupState {
         report: Report<'_>,
     ) -> Result<Vec<Sequence>, GroupError> {
         self.refresh()?;
-        let origin = match lease {
-            Some(lease) => self.origin_of(lease),
-            // A report without a lease is assumed to come from the worker that has the event now.
-            None => LeaseOrigin::CurrentTerm,
-        };
+        // A report without a lease is assumed to come from the worker that has the event now.
+        let origin = lease.map_or(LeaseOrigin::CurrentTerm, |lease| self.origin_of(lease));
         let mut ignored = Vec::new();
         for &sequence in sequences {
             let is_applied = match origin {

@@ -21,8 +21,7 @@ impl GroupState {
         self.memory.resize(self.budgeted_events * OPEN_EVENT_BYTES);
         while self.dispatcher.open_events() >= self.budgeted_events && self.budgeted_events < max_pending {
             let raised_limit = self.budgeted_events + RESERVATION_STEP_EVENTS;
-            let is_reserved = self.memory.try_resize(raised_limit * OPEN_EVENT_BYTES);
-            if !is_reserved {
+            if !self.memory.try_resize(raised_limit * OPEN_EVENT_BYTES) {
                 self.memory.account().note_shortage(Use::Leases);
                 break;
             }

@@ -13,15 +13,11 @@ impl GroupState {
     /// Seals an inherited term: its leases, and those of earlier terms, then count only for the events below
     /// `end`. Does nothing to any other term.
     pub(in crate::group) fn seal_inherited_term(&mut self, end: Sequence) {
-        if !self.is_term_inherited {
-            return;
+        if self.is_term_inherited && self.end_of_sealed_term(self.term.id).is_none_or(|old_end| old_end > end)
+        {
+            stored::seal(&mut self.sealed_terms, self.term, end);
+            self.mark_unsaved();
         }
-        let is_already_limited = self.end_of_sealed_term(self.term.id).is_some_and(|old_end| old_end <= end);
-        if is_already_limited {
-            return;
-        }
-        stored::seal(&mut self.sealed_terms, self.term, end);
-        self.mark_unsaved();
     }
 
     pub(super) fn end_of_sealed_term(&self, id: u64) -> Option<Sequence> {
@@ -41,20 +37,16 @@ impl GroupState {
         if self.is_term_inherited {
             // `self.term` was loaded from the group's files, which don't list every lease that it has issued.
             // Counting on under the same id could repeat a lease number, so begin a term with a new id.
-            self.begin_own_term();
+            self.ensure_inherited_term_is_sealed();
+            // The call above has put the old id into `sealed_terms`. Draw random ids until one isn't in that
+            // list.
+            while self.end_of_sealed_term(self.term.id).is_some() {
+                self.term = self.term.with_new_id();
+            }
+            self.is_term_inherited = false;
+            self.mark_unsaved();
         }
         self.last_lease += 1;
         lease::counted(self.term.id, self.last_lease)
-    }
-
-    fn begin_own_term(&mut self) {
-        self.ensure_inherited_term_is_sealed();
-        // The call above has put the old id into `sealed_terms`. Draw random ids until one isn't in that
-        // list.
-        while self.end_of_sealed_term(self.term.id).is_some() {
-            self.term = self.term.with_new_id();
-        }
-        self.is_term_inherited = false;
-        self.mark_unsaved();
     }
 }

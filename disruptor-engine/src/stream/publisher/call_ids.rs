@@ -66,20 +66,14 @@ impl<'a> CallIds<'a> {
         let stream_ids = self.stream_ids.get_or_insert_with(|| lock(&core.ids));
         core.recall(stream_ids, id, &mut self.bookmark)?;
         if let Some(sequence) = stream_ids.find(id) {
-            let highest_so_far = self.last_duplicate.unwrap_or(sequence);
-            self.last_duplicate = Some(highest_so_far.max(sequence));
+            self.last_duplicate = self.last_duplicate.max(Some(sequence));
             return Ok(false);
         }
         let repeats_early_id = self.new_ids.iter().take(MAX_SEARCHED_IDS).any(|new| new.id == id);
-        if repeats_early_id {
+        if repeats_early_id || (self.new_ids.len() >= MAX_SEARCHED_IDS && !self.later_ids.insert(id)) {
             return Ok(false);
         }
-        if self.new_ids.len() >= MAX_SEARCHED_IDS {
-            let repeats_later_id = !self.later_ids.insert(id);
-            if repeats_later_id {
-                return Ok(false);
-            }
-        }
+
         self.new_ids.push(NewId { id, index, digest: message.digest() });
         Ok(true)
     }

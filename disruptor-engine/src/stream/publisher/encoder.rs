@@ -43,9 +43,7 @@ impl<'a> Encoder<'a> {
         let Self { stored, ends, now, max_bytes } = self;
         for mut message in messages {
             if let Some(id) = message.id {
-                let event_index = ends.len();
-                let is_new = ids.insert(id, event_index, &message)?;
-                if !is_new {
+                if !ids.insert(id, ends.len(), &message)? {
                     continue;
                 }
                 // Some values of `message.version` are reserved to mark the id as an idempotency key. This id

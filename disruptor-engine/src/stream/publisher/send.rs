@@ -48,8 +48,7 @@ impl Publisher {
         }
         encoder.encode_with_key(new_key, messages.skip(duplicates), new_digests.len())?;
 
-        let has_only_duplicates = duplicates > 0 && ends.is_empty();
-        if has_only_duplicates {
+        if duplicates > 0 && ends.is_empty() {
             // An earlier attempt has stored all events, so skip the condition. Those very events may have
             // made it false, and the retry must succeed anyway.
             check = None;
@@ -88,8 +87,7 @@ impl Publisher {
         encoder.encode_new(messages, &mut ids)?;
         ids.make_room()?;
 
-        let queue_capacity = core.options.ring;
-        if when_full == WhenFull::Wait && ends.len() > queue_capacity {
+        if when_full == WhenFull::Wait && ends.len() > core.options.ring {
             assert!(check.is_none(), "a conditional append never waits");
             return send_in_parts(core, inlet, Encoded::new(stored, ends), previous, &mut ids);
         }
@@ -123,8 +121,7 @@ fn send_in_parts(
     let _held = core.hold_active();
     let mut sent_events = 0_usize;
     let mut receipt: Option<Receipt> = None;
-    let queue_capacity = core.options.ring;
-    for part in events.parts(queue_capacity) {
+    for part in events.parts(core.options.ring) {
         // Passing the preceding part's receipt makes this part fail if an earlier part was lost.
         let previous = receipt.as_ref().or(previous);
         let (epoch, first) =

@@ -107,8 +107,7 @@ fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant
         return;
     }
     // Inside `corked`, the sync waits until the publisher drops the `Cork` that `corked` returns.
-    let is_delayed = cork::try_delay_sync(queue, &mut inner.has_cork);
-    if !is_delayed {
+    if !cork::try_delay_sync(queue, &mut inner.has_cork) {
         queue.request_sync(inner);
     }
 }

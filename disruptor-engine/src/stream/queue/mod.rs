@@ -101,15 +101,6 @@ struct Inner {
     taken_bytes: usize,
 }
 
-impl Inner {
-    /// Remembers a task that has found nothing to take, so that it is woken later. Returns what `try_take`
-    /// tells that task.
-    fn register_taker(&mut self, taker: &Waker) -> Taken {
-        self.taker = Some(taker.clone());
-        if self.is_open { Taken::Nothing } else { Taken::End }
-    }
-}
-
 #[inline]
 fn has_passed(time: Option<Instant>) -> bool {
     time.is_some_and(|time| time <= Instant::now())
@@ -256,13 +247,9 @@ impl Queue {
     fn is_half_full(&self, inner: &Inner) -> bool {
         let unsynced_events = inner.next - inner.first_unsynced;
         let fills_half_of_slots = 2 * unsynced_events >= self.capacity;
-        if inner.is_lingering {
-            // While publishers delay the sync, the queue's limit is its memory, and not its slots. So half of
-            // that memory must be used too.
-            fills_half_of_slots && 2 * inner.waiting.bytes() >= self.capacity_bytes()
-        } else {
-            fills_half_of_slots
-        }
+        // While publishers delay the sync, the queue's limit is its memory, and not its slots. So half of
+        // that memory must be used too.
+        fills_half_of_slots && (!inner.is_lingering || 2 * inner.waiting.bytes() >= self.capacity_bytes())
     }
 
     /// Starts the sync of the waiting events now, even if a linger or a cork was delaying it.
@@ -357,11 +344,7 @@ impl Queue {
     #[inline]
     fn poll_briefly(&self, wait: WaitStrategy, polls: &mut u32) -> bool {
         loop {
-            let mut should_park = false;
-            if !self.is_urgent() {
-                let idle = wait.idle(*polls);
-                should_park = matches!(idle, Idle::Park(_));
-            }
+            let should_park = !self.is_urgent() && matches!(wait.idle(*polls), Idle::Park(_));
             // Don't wrap to 0, where the wait strategy would start over.
             *polls = polls.checked_add(1).unwrap_or(POLLS_AFTER_OVERFLOW);
             let is_time_to_check_deadlines = polls.is_multiple_of(POLLS_PER_CLOCK_READ);
@@ -416,15 +399,12 @@ impl Queue {
     /// woken once events are due.
     pub(super) fn try_take(&self, empty: &mut Waiting, taker: &Waker) -> Taken {
         let mut inner = lock(&self.inner);
-        if !inner.waiting.has_events() {
-            return inner.register_taker(taker);
-        }
-        let stays_urgent = !inner.is_open;
         // Relaxed: the flag changes only under the lock.
-        let was_urgent = self.is_urgent.swap(stays_urgent, Ordering::Relaxed);
-        if !was_urgent {
-            // Events are waiting, but a publisher is holding them back with a `Cork`.
-            return inner.register_taker(taker);
+        // Waiting events that aren't urgent are held back by a publisher's `Cork`.
+        let stays_urgent = !inner.is_open;
+        if !inner.waiting.has_events() || !self.is_urgent.swap(stays_urgent, Ordering::Relaxed) {
+            inner.taker = Some(taker.clone());
+            return if inner.is_open { Taken::Nothing } else { Taken::End };
         }
         // `lingers_until` and `taken_bytes` serve only `Publisher::linger`, which has no effect with a
         // write-ahead log. So they need no update here.
