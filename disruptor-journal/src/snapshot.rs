@@ -80,11 +80,8 @@ impl Snapshots {
         let written = storage::write_at(&file, &unfinished, "snapshot", &bytes, 0)
             .and_then(|()| storage::sync(&file, &unfinished, "snapshot"))
             .and_then(|()| storage::rename(&unfinished, &path, "snapshot"));
-        if written.is_err() {
-            // A partial snapshot is useless and takes space.
-            let _ = unfinished.remove();
-        }
-        written?;
+        // A partial snapshot is useless and takes space.
+        written.inspect_err(|_| _ = unfinished.remove())?;
         helper.retain(None);
         Ok(())
     }

@@ -16,7 +16,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use disruptor_runtime::Sequence;
 use rustix::fs::OFlags;
@@ -26,6 +26,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, transmute};
 use crate::error::Error;
 use crate::format::{VERSION, checksum};
 use crate::storage::{self, Directory, Entry};
+use crate::sync::lock;
 
 pub(crate) const NAME: &str = "progress";
 
@@ -124,7 +125,7 @@ impl Progress {
     /// # Errors
     /// [`Error::Damaged`] if there is no intact record, [`Error::Version`], [`Error::Io`].
     pub(crate) fn read(&self) -> Result<Record, Error> {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut file = lock(&self.file);
         // A writer replaces the file if it has another name. Look for that first, so that the last value of
         // the old file is seen. A negative value isn't a position, and must reach the caller.
         let inode = |file: &File| file.metadata().map(|it| it.ino()).ok();

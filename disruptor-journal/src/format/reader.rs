@@ -177,10 +177,7 @@ impl SegmentReader {
             Found::Candidate(length) => length,
         };
         let body = self.bytes(at + frame::HEAD, length as usize)?;
-        Ok(match head.check(journal, body) {
-            Ok(frame) => Stand::Frame(frame),
-            Err(what) => Stand::Nothing(what),
-        })
+        Ok(head.check(journal, body).map_or_else(Stand::Nothing, Stand::Frame))
     }
 
     /// Returns the body of the frame at an offset.

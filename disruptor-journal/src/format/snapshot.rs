@@ -50,7 +50,7 @@ pub(crate) fn to_bytes(journal: u64, sequence: Sequence, state: &[u8]) -> Vec<u8
 /// # Errors
 /// [`Error::Damaged`] or [`Error::Version`], with `path`.
 pub(crate) fn from_bytes(
-    bytes: Vec<u8>,
+    mut bytes: Vec<u8>,
     journal: u64,
     sequence: Sequence,
     path: &Path,
@@ -80,7 +80,7 @@ pub(crate) fn from_bytes(
     if head.sequence.get() != sequence {
         return damaged(24, "the snapshot of another sequence");
     }
-    let mut bytes = bytes;
+
     bytes.drain(..HEAD);
     Ok(bytes)
 }

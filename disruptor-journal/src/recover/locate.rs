@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 
 use disruptor_runtime::Sequence;
 
-use super::{Index, Listing, Surveyed};
+use super::{Listing, Surveyed};
 use crate::error::Error;
 use crate::format::names::Name;
 use crate::format::reader::{SegmentReader, Stand};
@@ -86,15 +86,7 @@ fn begin(path: &Entry, id: u64) -> Result<Option<Surveyed>, Error> {
         storage::open_to_read(path)?;
         return Ok(None);
     };
-    Ok(Some(Surveyed {
-        path: path.clone(),
-        head: *reader.head(),
-        first: frame.first,
-        end: frame.first,
-        end_offset: HEAD,
-        frames: 0,
-        index: Index::default(),
-    }))
+    Ok(Some(Surveyed::empty(&reader, frame.first)))
 }
 
 /// Retries `attempt` if retention has removed a file meanwhile.

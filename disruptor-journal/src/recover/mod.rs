@@ -66,6 +66,21 @@ pub(crate) struct Surveyed {
     pub(crate) index: Index,
 }
 
+impl Surveyed {
+    /// A segment that begins with the event `first`, and none of whose frames has been read.
+    fn empty(reader: &SegmentReader, first: Sequence) -> Self {
+        Self {
+            path: reader.path().clone(),
+            head: *reader.head(),
+            first,
+            end: first,
+            end_offset: segment::HEAD,
+            frames: 0,
+            index: Index::default(),
+        }
+    }
+}
+
 /// The state of a journal's files.
 #[derive(Debug)]
 pub(crate) struct Survey {
@@ -144,27 +159,17 @@ pub(crate) fn survey_to_write(directory: &Directory, check: Check) -> Result<Sur
 impl Survey {
     /// Returns the state of a new journal, without scanning any files.
     pub(crate) fn of_new(path: &Entry, id: u64, first: Sequence) -> Result<Self, Error> {
-        let head = *SegmentReader::open(path, id)?.head();
-        let segment = Surveyed {
-            path: path.clone(),
-            head,
-            first,
-            end: first,
-            end_offset: segment::HEAD,
-            frames: 0,
-            index: Index::default(),
-        };
+        let segment = Surveyed::empty(&SegmentReader::open(path, id)?, first);
+        let journal = segment.head.journal;
         let chain = Chain { next: Some(first), ..Chain::default() };
         let (segments, beyond) = (vec![segment], Vec::new());
-        Ok(Self { journal: head.journal, segments, beyond, chain, torn: None, damage: None })
+        Ok(Self { journal, segments, beyond, chain, torn: None, damage: None })
     }
 
     /// Sets the first sequence if the journal has no frames. That happens if the writer was killed right
     /// after it created the journal.
     pub(crate) fn begin_with(&mut self, first: Sequence) {
-        if self.chain.next.is_none() {
-            self.chain.next = Some(first);
-        }
+        self.chain.next.get_or_insert(first);
     }
 
     /// Returns the survey, or an error if it found damage.
@@ -342,13 +347,12 @@ fn lost_first_frame(reader: &SegmentReader, found: &Stand) -> Error {
     Error::damaged(reader.path(), segment::HEAD, expected, describe(found))
 }
 
-/// Skips reading the older segments that were already durable when the last segment began. Returns the number
-/// of skipped segments.
+/// Skips reading the older segments that were already durable when the last segment began.
 fn skip(
     readers: &[(SegmentReader, Stand)],
     chain: &mut Chain,
     segments: &mut Vec<Surveyed>,
-) -> Result<usize, Error> {
+) -> Result<(), Error> {
     let begins = |place: usize| match &readers[place].1 {
         Stand::Frame(frame) => Some(frame),
         _ => None,
@@ -365,15 +369,7 @@ fn skip(
         if place >= last {
             continue;
         }
-        segments.push(Surveyed {
-            path: reader.path().clone(),
-            head: *reader.head(),
-            first: frame.first,
-            end: frame.first,
-            end_offset: reader.head().size,
-            frames: 0,
-            index: Index::default(),
-        });
+        segments.push(Surveyed { end_offset: reader.head().size, ..Surveyed::empty(reader, frame.first) });
     }
     if let Stand::Frame(frame) = &readers[last].1 {
         chain.next = Some(frame.first);
@@ -381,7 +377,7 @@ fn skip(
             segments[place].end = segments.get(end).map_or(frame.first, |behind| behind.first);
         }
     }
-    Ok(last)
+    Ok(())
 }
 
 /// Rereads a segment's frames up to its known end, for callers that need their contents. Returns the
@@ -480,10 +476,8 @@ fn end(
     at: u64,
     chain: &Chain,
 ) -> Result<Option<Torn>, Error> {
-    let (ends, stand) = {
-        let reader = &mut readers[last].0;
-        (reader.path().to_path_buf(), reader.look(at)?)
-    };
+    let ends = readers[last].0.path().to_path_buf();
+    let stand = readers[last].0.look(at)?;
     let mut used = at;
     let mut segments = 0;
     for (place, (reader, first)) in readers.iter_mut().enumerate().skip(last) {

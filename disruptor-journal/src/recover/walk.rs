@@ -10,7 +10,7 @@ use std::ops::Range;
 use disruptor_runtime::Sequence;
 
 use super::index::INDEX_INTERVAL_BYTES;
-use super::{Chain, Index, Surveyed};
+use super::{Chain, Surveyed};
 use crate::error::Error;
 use crate::format::reader::{SegmentReader, Stand};
 use crate::format::segment;
@@ -45,7 +45,7 @@ impl Walk {
     /// Starts at the first frame of this reader's segment. `segments` are the earlier segments, which are
     /// durable.
     pub(super) fn new(mut segments: Vec<Surveyed>, chain: Chain, reader: &SegmentReader) -> Self {
-        segments.push(Surveyed::begin(reader, &chain));
+        segments.push(Surveyed::empty(reader, chain.next()));
         Self { segments, chain, at: segment::HEAD, limit: Sequence::MAX, doubtful: VecDeque::new() }
     }
 
@@ -77,7 +77,7 @@ impl Walk {
             progress(surveyed.head.size);
             match readers.get(place + 1) {
                 Some((next, Stand::Frame(frame))) if self.chain.takes(frame) && frame.end() <= self.limit => {
-                    self.segments.push(Surveyed::begin(next, &self.chain));
+                    self.segments.push(Surveyed::empty(next, self.chain.next()));
                     self.at = segment::HEAD;
                 }
                 _ => return Ok(()),
@@ -149,20 +149,5 @@ impl Walk {
             *stand = reader.look(segment::HEAD)?;
         }
         self.follow(readers, &mut |_| {})
-    }
-}
-
-impl Surveyed {
-    /// Returns the initial state for a segment, before any of its frames is read.
-    fn begin(reader: &SegmentReader, chain: &Chain) -> Self {
-        Self {
-            path: reader.path().clone(),
-            head: *reader.head(),
-            first: chain.next(),
-            end: chain.next(),
-            end_offset: segment::HEAD,
-            frames: 0,
-            index: Index::default(),
-        }
     }
 }

@@ -148,7 +148,7 @@ impl Replay {
         self.end = end;
         match &mut self.open {
             // After the last frame, the buffer holds stale contents of the file.
-            Some(open) => open.forget_what_follows(),
+            Some(open) => open.reader.forget_from(open.at + open.frame.as_ref().map_or(0, Frame::size)),
             None => self.seek()?,
         }
         Ok(())
@@ -221,13 +221,12 @@ impl Replay {
             // if it needs more.
             self.release_memory();
         }
-        if let (Some(at), Some(open)) = (known, &mut self.open) {
-            // If the index is wrong, the seek is slower but still correct.
-            if let Stand::Frame(frame) = open.reader.look(at)?
-                && frame.first <= from
-            {
-                open.at = at;
-            }
+        // If the index is wrong, the seek is slower but still correct.
+        if let (Some(at), Some(open)) = (known, &mut self.open)
+            && let Stand::Frame(frame) = open.reader.look(at)?
+            && frame.first <= from
+        {
+            open.at = at;
         }
         loop {
             self.next_frame()?;
@@ -319,12 +318,6 @@ impl Replay {
 }
 
 impl Open {
-    /// Drops buffered bytes after the current frame.
-    fn forget_what_follows(&mut self) {
-        let end = self.at + self.frame.as_ref().map_or(0, Frame::size);
-        self.reader.forget_from(end);
-    }
-
     /// Returns the frame's next event.
     #[inline]
     fn event(&mut self) -> Result<&[u8], Error> {

@@ -20,10 +20,11 @@ pub use truncate::{Cut, Truncation};
 
 use crate::error::{Damage, Error};
 use crate::format::frame::{Frame, split_event};
+use crate::format::names::Name;
 use crate::options::Check;
 use crate::recover::{self, Chain, Torn};
 use crate::replay::Reader;
-use crate::storage::Directory;
+use crate::storage::{self, Directory, Entry};
 
 /// A segment, as `ls` shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,4 +162,10 @@ pub fn verify(directory: &Path, mut progress: impl FnMut(u64)) -> Result<Verifie
         verified.snapshots += 1;
     }
     Ok(verified)
+}
+
+/// Removes the index of the segment `id`, which is in the directory of `sibling`, if there is one.
+fn remove_index(sibling: &Entry, id: u64, what: &'static str) -> Result<(), Error> {
+    let index = Name::Index(id).within(sibling.directory());
+    if index.exists() { storage::remove(&index, what) } else { Ok(()) }
 }

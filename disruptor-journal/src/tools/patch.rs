@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use disruptor_runtime::Sequence;
 
+use super::remove_index;
 use super::salvage::{Gap, Place, Salvage};
 use super::truncate::free_name;
 use crate::error::Error;
@@ -102,7 +103,7 @@ impl Draft {
             storage::open_to_read(&segment).ok().and_then(|it| it.metadata().ok()?.modified().ok());
         let _ = modified.map(|time| self.file.set_modified(time));
         storage::sync(&self.file, &self.path, "patch")?;
-        remove_index(&segment, head.id)?;
+        remove_index(&segment, head.id, "patch")?;
         keep_as_cut(&segment)?;
         storage::rename(&self.path, &segment, "patch")
     }
@@ -113,11 +114,6 @@ impl Drop for Draft {
         // The next writer removes it otherwise.
         let _ = self.path.remove();
     }
-}
-
-fn remove_index(segment: &Entry, id: u64) -> Result<(), Error> {
-    let index = Name::Index(id).within(segment.directory());
-    if index.exists() { storage::remove(&index, "patch") } else { Ok(()) }
 }
 
 /// Gives a segment a second name that ends with `.cut`. It keeps its own name until it is replaced, because
@@ -210,7 +206,7 @@ impl Patch {
         // Start with the last file, so that an interruption leaves no further gap.
         for id in segments.iter().rev().take_while(|id| **id > self.gap.start.segment) {
             let segment = Name::Segment(*id).within(directory);
-            remove_index(&segment, *id)?;
+            remove_index(&segment, *id, "patch")?;
             set_aside(&segment)?;
         }
         self.draft.finish()?;

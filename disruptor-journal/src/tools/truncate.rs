@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use disruptor_runtime::Sequence;
 
+use super::remove_index;
 use crate::error::{Damage, Error};
 use crate::follow::end_followers;
 use crate::format::names::Name;
@@ -151,7 +152,7 @@ impl Truncation {
             kept.push(cut.to_path_buf());
         }
         if let Some(id) = self.unreadable_oldest {
-            self.remove_index(id)?;
+            remove_index(&self.path, id, "truncate")?;
             let oldest = Name::Segment(id).within(self.path.directory());
             let cut = free_name(&oldest);
             storage::rename(&oldest, &cut, "truncate")?;
@@ -175,13 +176,8 @@ impl Truncation {
             storage::sync(&file, &self.path, "truncate")?;
         }
         // The segment may have an index that refers to removed frames.
-        self.remove_index(self.id)?;
+        remove_index(&self.path, self.id, "truncate")?;
         Ok(Cut { kept })
-    }
-
-    fn remove_index(&self, segment: u64) -> Result<(), Error> {
-        let index = Name::Index(segment).within(self.path.directory());
-        if index.exists() { storage::remove(&index, "truncate") } else { Ok(()) }
     }
 }
 

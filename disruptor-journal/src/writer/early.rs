@@ -39,12 +39,6 @@ pub(super) struct EarlyWriter {
     outstanding: usize,
 }
 
-impl std::fmt::Debug for Piece {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Piece")
-    }
-}
-
 fn gone() -> Error {
     Error::Helper("the writing thread has panicked".to_owned())
 }
