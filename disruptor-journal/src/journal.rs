@@ -34,7 +34,7 @@ use crate::retention::{Expiry, Retention, SealedSegment};
 use crate::shared::Shared;
 use crate::snapshot::Snapshots;
 use crate::storage::{self, Directory};
-use crate::writer::{Helper, Segment, SegmentFactory, Segments, Writer, WriterConfig, WriterStart};
+use crate::writer::{Helper, Segment, SegmentFactory, Segments, Writer, WriterStart};
 
 /// Writes a journal. Usually the first stage of a pipeline, as a [`Handler`](disruptor_runtime::Handler) or
 /// through [`stage`](Self::stage).
@@ -499,14 +499,8 @@ impl Locked {
         let progress = progress.transpose()?;
         let factory = SegmentFactory::new(&options, &directory, journal);
         let helper = Helper::start(&options, factory, &shared, &current, full, prepared)?;
-        let config = WriterConfig {
-            journal,
-            sync: options.sync,
-            frame_size: options.frame_size,
-            most: options.most(),
-            piece: options.piece,
-        };
-        let mut writer = Writer::new(&config, start, current, helper, shared)?;
+
+        let mut writer = Writer::new(&options, journal, start, current, helper, shared)?;
         let last_written = expiry.as_ref().and_then(|it| it.last_written(&writer.segment_events()));
         writer.newest = expiry.as_ref().and_then(|it| it.newest);
         writer.mark(Kind::Opened, last_written)?;

@@ -62,12 +62,6 @@ pub(super) struct Report {
 #[derive(Clone, Debug)]
 pub(crate) struct HelperHandle(Sender<Task>);
 
-impl std::fmt::Debug for Task {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Task")
-    }
-}
-
 impl HelperHandle {
     /// Syncs everything that is written.
     pub(crate) fn sync(&self) -> Result<(), Error> {

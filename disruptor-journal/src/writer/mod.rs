@@ -26,7 +26,7 @@ use crate::encode::Encoder;
 use crate::error::Error;
 use crate::format::frame::{self, Kind};
 use crate::format::segment::HEAD;
-use crate::options::SyncPolicy;
+use crate::options::{Options, SyncPolicy};
 use crate::recover::Index;
 use crate::retention::SealedSegment;
 use crate::shared::Shared;
@@ -58,7 +58,7 @@ pub(crate) struct Writer {
     /// The written part of a batch that hasn't ended.
     ahead: Option<Ahead>,
     early_writer: EarlyWriter,
-    /// See [`WriterConfig`].
+    /// When every batch is synced, an unfinished batch is written early once it reaches this many bytes.
     piece: usize,
 }
 
@@ -83,37 +83,27 @@ pub(crate) struct Segments {
     pub(crate) prepared: Option<Segment>,
 }
 
-/// The settings of a writer.
-pub(crate) struct WriterConfig {
-    pub(crate) journal: u64,
-    pub(crate) sync: SyncPolicy,
-    pub(crate) frame_size: usize,
-    /// The maximum size of a frame's body in bytes.
-    pub(crate) most: usize,
-    /// When every batch is synced, an unfinished batch is written early once it reaches this many bytes.
-    pub(crate) piece: usize,
-}
-
 impl Writer {
     /// Begins at this position.
     ///
     /// # Errors
     /// [`Error::Io`]
     pub(crate) fn new(
-        config: &WriterConfig,
+        options: &Options,
+        journal: u64,
         start: WriterStart,
         segment: Segment,
         helper: Helper,
         shared: Arc<Shared>,
     ) -> Result<Self, Error> {
         // Unless every batch is synced, early writes only reach the page cache and don't help.
-        let piece = if config.sync == SyncPolicy::Batch { config.piece } else { usize::MAX };
-        let mut batch = Batch::new(config.frame_size, config.most, piece);
+        let piece = if options.sync == SyncPolicy::Batch { options.piece } else { usize::MAX };
+        let mut batch = Batch::new(options.frame_size, options.most(), piece);
         batch.go_to(&segment.lead(start.at)?);
         Ok(Self {
-            journal: config.journal,
+            journal,
             epoch: start.epoch + 1,
-            sync: config.sync,
+            sync: options.sync,
             batch,
             next: start.next,
             written: start.next,
@@ -222,10 +212,7 @@ impl Writer {
         } else {
             storage::is_linked(&self.segment.file, &self.segment.path)?;
         }
-        match self.shared.failure() {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
+        self.shared.failure().map_or(Ok(()), Err)
     }
 
     /// Writes a mark, and syncs everything. If the mark needs a new segment, the events of the current one
