@@ -46,7 +46,7 @@ fn work(directory: &Path) -> Result<u64, BoxError> {
         .stream(options.position_interval(Duration::ZERO))
         .agent(AgentOptions::new("sum", move || Sum(0, Arc::clone(&shown))).messages_per_snapshot(8))
         .agent(
-            AgentOptions::stateless("answer", |number: &u64, context: &mut Context<'_, u64>| {
+            AgentOptions::stateless("answer", |number: &u64, context| {
                 context.publish(number + OWN)?;
                 Ok(())
             })

@@ -3,7 +3,7 @@
 use std::sync::mpsc::channel;
 
 use disruptor_engine::config::EngineConfig;
-use disruptor_engine::{AgentOptions, Context, Engine, EngineBuilder};
+use disruptor_engine::{AgentOptions, Engine, EngineBuilder};
 use testkit::{LONG, within};
 
 fn engine(config: &str) -> EngineBuilder<u64> {
@@ -12,7 +12,7 @@ fn engine(config: &str) -> EngineBuilder<u64> {
 }
 
 fn idle(name: &str) -> AgentOptions<u64> {
-    AgentOptions::stateless(name, |_: &u64, _: &mut Context<'_, u64>| Ok(()))
+    AgentOptions::stateless(name, |_: &u64, _| Ok(()))
 }
 
 /// Returns the cores on which the calling thread may run, as Linux lists them.
@@ -33,9 +33,7 @@ fn agents_run_on_the_cores_that_the_file_names() {
         let allowed = allowed_cores();
         let core = allowed.split(['-', ',']).next().expect("there is one").to_owned();
         let (sender, seen) = channel();
-        let agent = AgentOptions::stateless("risk", move |_: &u64, _: &mut Context<'_, u64>| {
-            Ok(sender.send(allowed_cores())?)
-        });
+        let agent = AgentOptions::stateless("risk", move |_: &u64, _| Ok(sender.send(allowed_cores())?));
         // The agent's own table overrides `defaults`, and both override the settings in the program.
         let config = format!(
             "huge_pages = true\n[defaults]\ncores = \"{core}\"\n[agents.risk]\nattempts = \
@@ -52,10 +50,11 @@ fn agents_run_on_the_cores_that_the_file_names() {
 fn a_file_sets_how_often_a_message_may_fail() {
     within("a file sets how often a message may fail", || {
         let (sender, letters) = channel();
-        let agent = AgentOptions::stateless("risk", |_: &u64, _: &mut Context<'_, u64>| Err("never".into()))
-            .on_dead_letter(move |message, _| {
+        let agent = AgentOptions::stateless("risk", |_: &u64, _| Err("never".into())).on_dead_letter(
+            move |message, _| {
                 let _ = sender.send(*message);
-            });
+            },
+        );
         let mut engine = engine("[agents.risk]\nattempts = 1").agent(agent).start().expect("started");
         let _ = engine.publisher().publish(7).expect("published");
         assert_eq!(letters.recv_timeout(LONG), Ok(7));

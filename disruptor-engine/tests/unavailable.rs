@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use disruptor_engine::replica::{Batch, Replica, Source};
 use disruptor_engine::{
-    AgentOptions, CommitError, Condition, Context, Engine, Message, Options, PublishError, Start, Stream,
+    AgentOptions, CommitError, Condition, Engine, Message, Options, PublishError, Start, Stream,
 };
 use disruptor_journal::faults::{fail, mend};
 use testkit::{LONG, until, within};
@@ -61,7 +61,7 @@ fn publishers_get_errors_while_the_disk_is_full_and_then_continue() {
 fn messages_of_agents_are_published_again_if_the_journal_loses_them() {
     within("messages of agents are published again if the journal loses them", || {
         let scratch = tempfile::tempdir().expect("a directory");
-        let answer = AgentOptions::stateless("answer", |number: &u64, context: &mut Context<'_, u64>| {
+        let answer = AgentOptions::stateless("answer", |number: &u64, context| {
             context.publish(number + 1_000)?;
             Ok(())
         });

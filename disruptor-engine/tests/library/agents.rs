@@ -2,34 +2,21 @@
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::{
     Agent, AgentOptions, AgentState, AlertLimits, AlertReason, BoxError, Consumer, Context, Control, Engine,
-    EngineBuilder, Error, Options, Retention, Sequence, Start, Stream,
+    EngineBuilder, Error, Options, Retention, Sequence, Stream,
 };
 use testkit::{LONG, until, within};
+
+use crate::common::{join, receive, reporter, scratch, tiny_segments};
 
 fn engine() -> EngineBuilder<u64> {
     Engine::builder()
         .stream(Options::new().segment_size(64 << 10).max_event(8 << 10).ring(64).window(16 << 10))
-}
-
-/// An agent that forwards each message to a channel.
-fn reporter(name: &str) -> (AgentOptions<u64>, Receiver<u64>) {
-    let (sender, receiver) = channel();
-    let agent =
-        AgentOptions::stateless(
-            name,
-            move |number: &u64, _: &mut Context<'_, u64>| Ok(sender.send(*number)?),
-        );
-    (agent, receiver)
-}
-
-fn take(receiver: &Receiver<u64>, count: usize) -> Vec<u64> {
-    (0..count).map(|_| receiver.recv_timeout(LONG).expect("it comes")).collect()
 }
 
 fn publish(engine: &Engine<u64>, numbers: impl IntoIterator<Item = u64>) {
@@ -42,7 +29,7 @@ fn publish(engine: &Engine<u64>, numbers: impl IntoIterator<Item = u64>) {
 #[test]
 fn agents_get_the_messages_that_they_accept_in_order() {
     within("agents get the messages that they accept in order", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let ((all, every), (odd, odds)) = (reporter("all"), reporter("odd"));
         let mut engine = engine()
             .agent(all)
@@ -51,8 +38,8 @@ fn agents_get_the_messages_that_they_accept_in_order() {
             .start()
             .expect("started");
         publish(&engine, 0..100);
-        assert_eq!(take(&every, 100), (0..100).collect::<Vec<_>>());
-        assert_eq!(take(&odds, 50), (0..100).filter(|n| n % 2 == 1).collect::<Vec<_>>());
+        assert_eq!(receive(&every, 100), (0..100).collect::<Vec<_>>());
+        assert_eq!(receive(&odds, 50), (0..100).filter(|n| n % 2 == 1).collect::<Vec<_>>());
         engine.stop(LONG).expect("nobody is busy");
         assert!(engine.agents().iter().all(|agent| agent.state == AgentState::Stopped && agent.lag == 0));
     });
@@ -61,12 +48,12 @@ fn agents_get_the_messages_that_they_accept_in_order() {
 #[test]
 fn workers_share_the_messages_and_keep_those_of_a_key_together() {
     within("workers share the messages and keep those of a key together", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let seen: Arc<Mutex<Vec<(String, u64)>>> = Arc::default();
         let (done, last) = channel();
         let agent = |name: &str| {
             let (seen, done) = (Arc::clone(&seen), done.clone());
-            AgentOptions::stateless(name, move |number: &u64, _: &mut Context<'_, u64>| {
+            AgentOptions::stateless(name, move |number: &u64, _| {
                 let worker = std::thread::current().name().expect("named").to_owned();
                 seen.lock().expect("no panic").push((worker, *number));
                 Ok(done.send(*number)?)
@@ -79,7 +66,7 @@ fn workers_share_the_messages_and_keep_those_of_a_key_together() {
             .start()
             .expect("started");
         publish(&engine, 0..200);
-        take(&last, 400);
+        receive(&last, 400);
         engine.stop(LONG).expect("nobody is busy");
         let seen = seen.lock().expect("no panic");
         for number in 0..200 {
@@ -131,7 +118,7 @@ impl Agent<u64> for Sum {
 #[test]
 fn an_agent_that_fails_gets_its_state_back_and_the_others_go_on() {
     within("an agent that fails gets its state back and the others go on", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (other, every) = reporter("other");
         let failures = Arc::new(AtomicU64::new(0));
         let start = |other: Option<AgentOptions<u64>>| {
@@ -144,7 +131,7 @@ fn an_agent_that_fails_gets_its_state_back_and_the_others_go_on() {
         };
         let (mut engine, sums) = start(Some(other));
         publish(&engine, 1..=60);
-        assert_eq!(take(&every, 60), (1..=60).collect::<Vec<_>>());
+        assert_eq!(receive(&every, 60), (1..=60).collect::<Vec<_>>());
         let total = |last: u64| last * (last + 1) / 2;
         while sums.recv_timeout(LONG).expect("it recovers") != total(60) {}
         let status = engine.agents().remove(0);
@@ -155,7 +142,7 @@ fn an_agent_that_fails_gets_its_state_back_and_the_others_go_on() {
         // The state also survives a restart of the process.
         let (mut engine, sums) = start(None);
         publish(&engine, [61]);
-        assert_eq!(take(&sums, 1), [total(61)]);
+        assert_eq!(receive(&sums, 1), [total(61)]);
         engine.stop(LONG).expect("nobody is busy");
     });
 }
@@ -163,10 +150,10 @@ fn an_agent_that_fails_gets_its_state_back_and_the_others_go_on() {
 #[test]
 fn a_message_that_always_fails_becomes_a_dead_letter_that_later_agents_do_not_get() {
     within("a message that always fails becomes a dead letter that later agents do not get", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let attempts = Arc::new(AtomicU64::new(0));
         let count = Arc::clone(&attempts);
-        let check = AgentOptions::stateless("check", move |number: &u64, _: &mut Context<'_, u64>| {
+        let check = AgentOptions::stateless("check", move |number: &u64, _| {
             if *number == 5 {
                 count.fetch_add(1, Ordering::Relaxed);
                 return Err("five is too much".into());
@@ -182,7 +169,7 @@ fn a_message_that_always_fails_becomes_a_dead_letter_that_later_agents_do_not_ge
             .start()
             .expect("started");
         publish(&engine, 0..10);
-        assert_eq!(take(&booked, 9), [0, 1, 2, 3, 4, 6, 7, 8, 9]);
+        assert_eq!(receive(&booked, 9), [0, 1, 2, 3, 4, 6, 7, 8, 9]);
         assert_eq!(attempts.load(Ordering::Relaxed), 3);
         let mut letters = Vec::new();
         let read =
@@ -198,22 +185,21 @@ fn a_message_that_always_fails_becomes_a_dead_letter_that_later_agents_do_not_ge
 #[test]
 fn a_message_that_is_repeated_publishes_nothing_twice() {
     within("a message that is repeated publishes nothing twice", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let failures = Arc::new(AtomicU64::new(0));
-        let double =
-            AgentOptions::stateless("double", move |number: &u64, context: &mut Context<'_, u64>| {
-                context.publish(number * 10)?;
-                if failures.fetch_add(1, Ordering::Relaxed).is_multiple_of(3) {
-                    return Err("after the first message".into());
-                }
-                context.publish(number * 10 + 1)?;
-                Ok(())
-            });
+        let double = AgentOptions::stateless("double", move |number: &u64, context| {
+            context.publish(number * 10)?;
+            if failures.fetch_add(1, Ordering::Relaxed).is_multiple_of(3) {
+                return Err("after the first message".into());
+            }
+            context.publish(number * 10 + 1)?;
+            Ok(())
+        });
         let double = double.accepts(|number| *number < 10).pauses(Duration::ZERO, Duration::ZERO);
         let (all, every) = reporter("all");
         let mut engine = engine().agent(double).agent(all).durable(scratch.path()).start().expect("started");
         publish(&engine, 1..10);
-        let mut seen = take(&every, 27);
+        let mut seen = receive(&every, 27);
         engine.stop(LONG).expect("nobody is busy");
         seen.sort_unstable();
         let expected = (1..10).chain((1..10).flat_map(|number| [number * 10, number * 10 + 1]));
@@ -225,11 +211,11 @@ fn a_message_that_is_repeated_publishes_nothing_twice() {
 #[test]
 fn a_stuck_agent_is_named_and_agents_that_do_not_fit_are_refused() {
     within("a stuck agent is named and agents that do not fit are refused", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (release, released) = channel::<()>();
         let (begun, has_begun) = channel();
         let released = Mutex::new(released);
-        let stuck = AgentOptions::stateless("stuck", move |_: &u64, _: &mut Context<'_, u64>| {
+        let stuck = AgentOptions::stateless("stuck", move |_: &u64, _| {
             begun.send(())?;
             let _ = released.lock().expect("no panic").recv();
             Ok(())
@@ -264,15 +250,14 @@ fn a_stuck_agent_is_named_and_agents_that_do_not_fit_are_refused() {
 #[test]
 fn agents_that_are_stuck_or_behind_or_keep_failing_are_reported_once() {
     within("agents that are stuck or behind or keep failing are reported once", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (release, released) = channel::<()>();
         let released = Mutex::new(released);
-        let stuck = AgentOptions::stateless("stuck", move |_: &u64, _: &mut Context<'_, u64>| {
+        let stuck = AgentOptions::stateless("stuck", move |_: &u64, _| {
             let _ = released.lock().expect("no panic").recv();
             Ok(())
         });
-        let failing =
-            AgentOptions::stateless("failing", |_: &u64, _: &mut Context<'_, u64>| Err("no luck".into()));
+        let failing = AgentOptions::stateless("failing", |_: &u64, _| Err("no luck".into()));
         let failing = failing.attempts(10).pauses(Duration::ZERO, Duration::ZERO);
         let (sender, alerts) = channel();
         let limits = AlertLimits::default().busy_for(Duration::from_millis(1)).lag(5).restarts(4);
@@ -314,16 +299,15 @@ fn agents_that_are_stuck_or_behind_or_keep_failing_are_reported_once() {
 #[test]
 fn retention_keeps_the_events_since_a_saved_state() {
     within("retention keeps the events since a saved state", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let options =
-            || Options::new().segment_size(16 << 10).max_event(4 << 10).ring(64).keep(Retention::Size(1));
+        let scratch = scratch();
+        let options = || tiny_segments().ring(64).keep(Retention::Size(1));
         let publish = |stream: &Stream, count| {
             let mut publisher = stream.publisher();
             let receipts = (0..count).map(|_| publisher.publish(&[7; 1_000]).expect("published"));
             receipts.last().expect("there are some").wait().expect("committed");
         };
         let stream = options().open(scratch.path()).expect("opened");
-        let mut consumer = stream.named("total", Start::First).expect("joined");
+        let mut consumer = join(&stream, "total");
         publish(&stream, 200);
         let read = |consumer: &mut Consumer| {
             (0..100).for_each(|_| assert!(consumer.next().expect("readable").is_some()));
@@ -335,7 +319,7 @@ fn retention_keeps_the_events_since_a_saved_state() {
         consumer.store().expect("stored");
         publish(&stream, 200);
         drop(consumer);
-        let mut consumer = stream.named("total", Start::First).expect("joined");
+        let mut consumer = join(&stream, "total");
         assert_eq!(consumer.next_sequence(), 200 as Sequence);
         assert_eq!(consumer.load_snapshot().expect("readable").as_deref(), Some(&b"a hundred"[..]));
         assert_eq!(consumer.next().expect("it was kept").expect("it is there").sequence, 100);
@@ -345,7 +329,7 @@ fn retention_keeps_the_events_since_a_saved_state() {
 #[test]
 fn a_paused_agent_stays_paused_after_a_restart_and_misses_nothing() {
     within("a paused agent stays paused after a restart and misses nothing", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let start = || {
             let ((paused, got), (other, every)) = (reporter("paused"), reporter("other"));
             let agents = engine().agent(paused).agent(other);
@@ -356,7 +340,7 @@ fn a_paused_agent_stays_paused_after_a_restart_and_misses_nothing() {
         publish(&engine, [1]);
         engine.control("paused", Control::Pause).expect("published").wait().expect("committed");
         publish(&engine, [2]);
-        assert_eq!((take(&got, 1), take(&every, 2)), (vec![1], vec![1, 2]));
+        assert_eq!((receive(&got, 1), receive(&every, 2)), (vec![1], vec![1, 2]));
         until("it is paused", || is_paused(&engine));
         engine.stop(LONG).expect("nobody is busy");
         drop(engine);
@@ -365,14 +349,14 @@ fn a_paused_agent_stays_paused_after_a_restart_and_misses_nothing() {
         publish(&engine, [3]);
         engine.control("paused", Control::Resume).expect("published").wait().expect("committed");
         publish(&engine, [4]);
-        assert_eq!(take(&got, 3), [2, 3, 4]);
+        assert_eq!(receive(&got, 3), [2, 3, 4]);
         engine.control("paused", Control::Drain).expect("published").wait().expect("committed");
         until("it has ended", || engine.agents()[0].state == AgentState::Stopped);
         publish(&engine, [5]);
         engine.stop(LONG).expect("nobody is busy");
         drop(engine);
         let (mut engine, got, _every) = start();
-        assert_eq!(take(&got, 1), [5], "it goes on after the messages before the end");
+        assert_eq!(receive(&got, 1), [5], "it goes on after the messages before the end");
         engine.stop(LONG).expect("nobody is busy");
     });
 }
@@ -380,7 +364,7 @@ fn a_paused_agent_stays_paused_after_a_restart_and_misses_nothing() {
 #[test]
 fn a_paused_agent_ends_with_its_stream() {
     within("a paused agent ends with its stream", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (paused, _got) = reporter("paused");
         let engine = engine().agent(paused).durable(scratch.path()).start().expect("started");
         engine.control("paused", Control::Pause).expect("published").wait().expect("committed");

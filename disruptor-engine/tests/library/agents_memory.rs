@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,20 +13,11 @@ use disruptor_engine::{
 use disruptor_runtime::wait::Blocking;
 use testkit::{LONG, until, within};
 
+use crate::common::{receive, reporter, scratch};
+
 /// An engine with few slots, so that the ring is often full.
 fn engine() -> EngineBuilder<u64> {
     Engine::builder().ring(16).wait(Blocking::default())
-}
-
-/// An agent that forwards each message to a channel.
-fn reporter(name: &str) -> (AgentOptions<u64>, Receiver<u64>) {
-    let (sender, receiver) = channel();
-    let send = move |number: &u64, _: &mut Context<'_, u64>| Ok(sender.send(*number)?);
-    (AgentOptions::stateless(name, send), receiver)
-}
-
-fn take(receiver: &Receiver<u64>, count: usize) -> Vec<u64> {
-    (0..count).map(|_| receiver.recv_timeout(LONG).expect("it comes")).collect()
 }
 
 #[test]
@@ -146,7 +137,7 @@ fn an_agent_in_memory_keeps_its_state_through_errors_and_panics() {
 #[test]
 fn a_message_that_an_agent_in_memory_gives_up_on_does_not_reach_later_agents() {
     within("a message that an agent in memory gives up on does not reach later agents", || {
-        let check = AgentOptions::stateless("check", |number: &u64, _: &mut Context<'_, u64>| {
+        let check = AgentOptions::stateless("check", |number: &u64, _| {
             if *number == 5 { Err("five is too much".into()) } else { Ok(()) }
         });
         let (dead, letters) = channel();
@@ -172,7 +163,7 @@ fn workers_by_load_share_the_messages_and_a_busy_one_gets_no_more() {
     within("workers by load share the messages and a busy one gets no more", || {
         let (seen, is_free) = (Arc::new(Mutex::new(BTreeMap::new())), Arc::new(AtomicBool::new(false)));
         let (own, free) = (Arc::clone(&seen), Arc::clone(&is_free));
-        let work = AgentOptions::stateless("work", move |number: &u64, _: &mut Context<'_, u64>| {
+        let work = AgentOptions::stateless("work", move |number: &u64, _| {
             let worker = std::thread::current().name().expect("it has one").to_owned();
             assert!(own.lock().expect("no panic").insert(*number, worker).is_none(), "{number} came twice");
             // The worker with the first message is busy until the others have handled the rest.
@@ -196,14 +187,13 @@ fn workers_by_load_share_the_messages_and_a_busy_one_gets_no_more() {
 fn agents_publish_to_a_full_ring_through_their_outbox_and_nothing_twice() {
     within("agents publish to a full ring through their outbox and nothing twice", || {
         let failures = Arc::new(AtomicU64::new(0));
-        let double =
-            AgentOptions::stateless("double", move |number: &u64, context: &mut Context<'_, u64>| {
-                context.publish(number * 10)?;
-                if failures.fetch_add(1, Ordering::Relaxed).is_multiple_of(3) {
-                    return Err("after the first message".into());
-                }
-                context.publish(number * 10 + 1).map_err(BoxError::from)
-            });
+        let double = AgentOptions::stateless("double", move |number: &u64, context| {
+            context.publish(number * 10)?;
+            if failures.fetch_add(1, Ordering::Relaxed).is_multiple_of(3) {
+                return Err("after the first message".into());
+            }
+            context.publish(number * 10 + 1).map_err(BoxError::from)
+        });
         let double = double.accepts(|n| *n < 1_000).pauses(Duration::ZERO, Duration::ZERO);
         let (all, every) = reporter("all");
         let mut engine = engine().agent(double).agent(all).start().expect("started");
@@ -282,7 +272,7 @@ fn order_behind_backlog(
 ) -> Vec<u64> {
     let (gate, attempts) = (Arc::new(std::sync::Barrier::new(2)), Arc::new(Mutex::new(Vec::new())));
     let (held, seen) = (Arc::clone(&gate), Arc::clone(&attempts));
-    let agent = AgentOptions::stateless("slow", move |number: &u64, _: &mut Context<'_, u64>| {
+    let agent = AgentOptions::stateless("slow", move |number: &u64, _| {
         if *number == 0 {
             (0..2).for_each(|_| _ = held.wait());
             return Ok(());
@@ -345,7 +335,7 @@ fn urgent_messages_overtake_what_an_upstream_agent_has_passed() {
 
 #[test]
 fn urgent_first_is_refused_where_it_would_break_an_order() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = scratch();
     let agent = || reporter("all").0.urgent_first();
     for (builder, fix) in [
         (engine().agent(agent()).durable(directory.path()), "remove `urgent_first`"),
@@ -379,11 +369,11 @@ fn control_messages_take_effect_between_two_messages() {
         until("it is paused", || engine.agents()[0].state == AgentState::Paused);
         assert_eq!(report.try_iter().collect::<Vec<_>>(), [1]);
         engine.control("first", Control::Resume).expect("published").wait().expect("in memory");
-        assert_eq!(take(&report, 1), [2]);
+        assert_eq!(receive(&report, 1), [2]);
         assert_eq!(made.load(Ordering::Relaxed), 1);
         engine.control("first", Control::Reload).expect("published").wait().expect("in memory");
         let _ = publisher.publish(3).expect("published");
-        assert_eq!(take(&report, 1), [3]);
+        assert_eq!(receive(&report, 1), [3]);
         assert_eq!(made.load(Ordering::Relaxed), 2);
         assert!(
             matches!(engine.control("first", Control::Drain), Err(ControlError::HasLater { later, .. }) if later == "later")
@@ -420,7 +410,7 @@ fn a_profile_shows_what_an_agent_computes() {
         let work = |number: &u64, context: &mut Context<'_, u64>| Ok(context.publish(add_up(*number))?);
         let engine = engine().agent(AgentOptions::stateless("work", work)).start().expect("started");
         let _ = engine.publisher().publish(1).expect("published");
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let file = scratch.path().join("profile.svg");
         until("the profile has the function", || {
             engine.profile(Duration::from_millis(100), &file).expect("written");

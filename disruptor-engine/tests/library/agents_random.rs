@@ -9,6 +9,8 @@ use std::time::Duration;
 use disruptor_engine::{Agent, AgentOptions, BoxError, Context, Engine, Options};
 use testkit::{LONG, until, within};
 
+use crate::common::scratch;
+
 const MESSAGES: u64 = 4_000;
 const PUBLISHERS: u64 = 3;
 
@@ -64,7 +66,7 @@ impl Agent<u64> for Totals {
 }
 
 fn check(seed: u64) {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let states = States::default();
     let totals = |name: &str, seed| {
         let (chance, states) = (Chance::new(seed), Arc::clone(&states));
@@ -77,7 +79,7 @@ fn check(seed: u64) {
     };
     let seen = Arc::new(Mutex::new(Vec::new()));
     let all = Arc::clone(&seen);
-    let witness = AgentOptions::stateless("witness", move |message: &u64, context: &mut Context<'_, u64>| {
+    let witness = AgentOptions::stateless("witness", move |message: &u64, context| {
         all.lock().expect("no panic").push((context.sequence(), *message));
         Ok(())
     });

@@ -9,10 +9,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use disruptor_engine::{
-    Agent, AgentOptions, BoxError, Context, Engine, Error, Options, Retention, Start, Stream, WhenFull,
+    Agent, AgentOptions, BoxError, Context, Engine, Error, Options, Retention, Stream, WhenFull,
 };
 use disruptor_journal::{Decode, Encode, Encoder};
 use testkit::{LONG, until, within};
+
+use crate::common::{commit, fresh, join, scratch, tiny_segments};
 
 /// The message type in version `VERSION` of a program. The second version adds the fee.
 #[derive(Debug, Default)]
@@ -95,7 +97,7 @@ fn run<const VERSION: u8>(
 #[test]
 fn messages_and_snapshots_gain_a_field() {
     within("messages and snapshots gain a field", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         assert_eq!(run::<1>(scratch.path(), &[&[1, 10], &[1, 20]], &[]), Ok((30, 0)));
         assert_eq!(run::<2>(scratch.path(), &[&[1, 5], &[2, 40, 3]], &[]), Ok((75, 3)));
         fs::remove_file(scratch.path().join("consumers/ledger/snapshot")).expect("removed");
@@ -106,7 +108,7 @@ fn messages_and_snapshots_gain_a_field() {
 #[test]
 fn an_undecodable_message_halts_the_agent_until_it_is_decoded_or_given_up() {
     within("an undecodable message halts the agent", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let error =
             run::<1>(scratch.path(), &[&[1, 10], &[2, 20, 1], &[], &[1, 5]], &[]).expect_err("halted");
         assert!(error.starts_with("message 1 can't be decoded: unknown version"), "{error}");
@@ -122,7 +124,7 @@ fn an_undecodable_message_halts_the_agent_until_it_is_decoded_or_given_up() {
 #[test]
 fn a_snapshot_that_cannot_be_loaded_halts_the_agent_until_it_is_moved_away() {
     within("a snapshot that cannot be loaded halts the agent", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let snapshot = scratch.path().join("consumers/ledger/snapshot");
         assert_eq!(run::<2>(scratch.path(), &[&[1, 10], &[1, 20]], &[]), Ok((30, 0)));
         let newer = fs::read(&snapshot).expect("readable");
@@ -192,7 +194,7 @@ fn finish(mut engine: Engine<u64>, numbers: std::ops::Range<u64>) -> i64 {
 #[test]
 fn outputs_are_published_once_however_long_the_replay() {
     within("outputs are published once, however long the replay", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let run = |numbers| {
             let agent = echo("echo", None).0.workers_by_key(2, |number| *number);
             finish(start(scratch.path(), Options::new().id_window(1), agent), numbers)
@@ -208,8 +210,8 @@ fn outputs_are_published_once_however_long_the_replay() {
 #[test]
 fn without_a_snapshot_and_the_start_of_the_log_an_agent_refuses() {
     within("without a snapshot and the start of the log, an agent refuses", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let options = || Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));
+        let scratch = scratch();
+        let options = || tiny_segments().keep(Retention::Size(1));
         for _ in 0..6 {
             finish(start(scratch.path(), options(), echo("echo", None).0), 1_000..1_500);
         }
@@ -234,7 +236,7 @@ fn without_a_snapshot_and_the_start_of_the_log_an_agent_refuses() {
 #[test]
 fn an_agent_that_outlives_stop_writes_nothing() {
     within("an agent that outlives stop writes nothing", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (release, gate) = channel();
         let (stuck, old_count) = echo("echo", Some(gate));
         let mut first = start(scratch.path(), Options::new(), stuck);
@@ -256,10 +258,9 @@ fn an_agent_that_outlives_stop_writes_nothing() {
 
 #[test]
 fn a_consumer_of_a_closed_stream_writes_until_the_directory_has_another_owner() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = Stream::open(scratch.path()).expect("opened");
-    stream.publisher().publish("a").expect("published").wait().expect("committed");
-    let mut old = stream.named("billing", Start::First).expect("joined");
+    let (scratch, stream) = fresh(Options::new());
+    commit(&stream, "a");
+    let mut old = join(&stream, "billing");
     stream.dead_letters().expect("opened");
     drop(stream);
     old.next().expect("readable").expect("it is committed");
@@ -269,7 +270,7 @@ fn a_consumer_of_a_closed_stream_writes_until_the_directory_has_another_owner() 
     for result in [old.save_snapshot(b"late"), old.store(), old.reject("late"), old.give_up("late")] {
         assert!(matches!(result, Err(Error::Fenced)), "{result:?}");
     }
-    let mut new = stream.named("billing", Start::First).expect("joined");
+    let mut new = join(&stream, "billing");
     assert_eq!(new.load_snapshot().expect("readable").as_deref(), Some(&b"first"[..]));
     assert!(stream.dead_letters().expect("the old consumer doesn't lock them").is_empty());
 }
@@ -278,7 +279,7 @@ fn a_consumer_of_a_closed_stream_writes_until_the_directory_has_another_owner() 
 fn another_division_among_workers_loses_no_message_and_is_refused_with_state() {
     within("another number of workers loses no message", || {
         for (before, after) in [(3, 2), (2, 3), (3, 3)] {
-            let scratch = tempfile::tempdir().expect("a directory");
+            let scratch = scratch();
             let (sender, handled) = channel();
             let check = |workers, fails_at| {
                 let sender = sender.clone();
@@ -344,7 +345,7 @@ impl Agent<u64> for Lazy {
 #[test]
 fn an_agent_without_a_snapshot_at_first_keeps_its_state_and_one_without_load_ignores_it() {
     within("an agent without a snapshot at first keeps its state", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (sum, fails_from) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(3)));
         for (numbers, expected) in [(1..5, 10), (5..6, 15)] {
             let (shown, fails_from) = (Arc::clone(&sum), Arc::clone(&fails_from));
@@ -363,7 +364,7 @@ fn an_agent_without_a_snapshot_at_first_keeps_its_state_and_one_without_load_ign
 #[test]
 fn giving_up_in_a_replay_makes_no_dead_letter_of_what_was_passed_on() {
     within("giving up in a replay makes no dead letter", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         assert_eq!(run::<2>(scratch.path(), &[&[2, 10, 1], &[1, 20]], &[]), Ok((30, 1)));
         fs::remove_file(scratch.path().join("consumers/ledger/snapshot")).expect("removed");
         assert!(run::<1>(scratch.path(), &[], &[]).expect_err("halted").contains("give_up_on(0)"));
@@ -375,10 +376,10 @@ fn giving_up_in_a_replay_makes_no_dead_letter_of_what_was_passed_on() {
 #[test]
 fn a_panic_in_a_filter_makes_a_dead_letter_that_the_hook_gets() {
     within("a panic in a filter makes a dead letter", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         for engine in [Engine::builder(), Engine::builder().durable(scratch.path())] {
             let (sender, dead) = channel();
-            let agent = AgentOptions::stateless("check", |_: &u64, _: &mut Context<'_, u64>| Ok(()))
+            let agent = AgentOptions::stateless("check", |_: &u64, _| Ok(()))
                 .accepts(|number| 6 / (number ^ 2) > 0)
                 .attempts(1)
                 .on_dead_letter(move |number, _| _ = sender.send(*number));
@@ -394,8 +395,8 @@ fn a_panic_in_a_filter_makes_a_dead_letter_that_the_hook_gets() {
 #[test]
 fn a_full_outbox_is_emptied_before_the_backoff() {
     within("a full outbox is emptied before the backoff", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let flood = AgentOptions::stateless("flood", |number: &u64, context: &mut Context<'_, u64>| {
+        let scratch = scratch();
+        let flood = AgentOptions::stateless("flood", |number: &u64, context| {
             Ok((0..100_000 * u64::from(*number == 0)).try_for_each(|_| context.publish(1))?)
         });
         let flood = flood.outbox(20, WhenFull::Fail).pauses(LONG, LONG);
@@ -411,14 +412,11 @@ fn a_full_outbox_is_emptied_before_the_backoff() {
 #[test]
 fn agents_run_on_a_stream_that_is_already_open() {
     within("agents on an open stream", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = Stream::open(scratch.path()).expect("opened");
+        let (_scratch, stream) = fresh(Options::new());
         let (sender, amounts) = channel();
         let agent = |name| {
             let sender = sender.clone();
-            AgentOptions::stateless(name, move |deposit: &Deposit<1>, _: &mut Context<'_, Deposit<1>>| {
-                Ok(sender.send(deposit.amount)?)
-            })
+            AgentOptions::stateless(name, move |deposit: &Deposit<1>, _| Ok(sender.send(deposit.amount)?))
         };
         let ordered = Engine::builder().agent(agent("a")).agent(agent("b").after("a")).on(stream.clone());
         assert!(matches!(ordered.start(), Err(Error::Agent { agent, .. }) if agent == "b"));
@@ -434,10 +432,9 @@ fn agents_run_on_a_stream_that_is_already_open() {
 
 #[test]
 fn a_snapshot_with_a_damaged_sequence_is_reported_and_rolls_nothing_back() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = Stream::open(scratch.path()).expect("opened");
-    stream.publisher().publish("a").expect("published").wait().expect("committed");
-    let mut billing = stream.named("billing", Start::First).expect("joined");
+    let (scratch, stream) = fresh(Options::new());
+    commit(&stream, "a");
+    let mut billing = join(&stream, "billing");
     billing.next().expect("readable").expect("it is committed");
     billing.done().expect("handled");
     billing.save_snapshot(b"one event").expect("saved");
@@ -451,7 +448,7 @@ fn a_snapshot_with_a_damaged_sequence_is_reported_and_rolls_nothing_back() {
     let stream = Stream::open(scratch.path()).expect("opened");
     assert!(stream.rolled_back().is_empty());
     assert_eq!(stream.damage().map(|damage| damage.path), Some(snapshot));
-    let mut billing = stream.named("billing", Start::First).expect("joined");
+    let mut billing = join(&stream, "billing");
     assert_eq!(billing.next_sequence(), 1);
     assert!(matches!(billing.load_snapshot(), Err(Error::Damaged { .. })));
 }
@@ -459,10 +456,10 @@ fn a_snapshot_with_a_damaged_sequence_is_reported_and_rolls_nothing_back() {
 #[test]
 fn a_worker_by_load_keeps_its_failed_message_while_its_position_is_stored() {
     within("a worker by load keeps its failed message", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (sender, handled) = channel();
         let attempted = Mutex::new(BTreeSet::new());
-        let work = AgentOptions::stateless("work", move |number: &u64, _: &mut Context<'_, u64>| {
+        let work = AgentOptions::stateless("work", move |number: &u64, _| {
             if attempted.lock().expect("no panic").insert(*number) {
                 return Err("the first attempt".into());
             }
@@ -481,7 +478,7 @@ fn a_worker_by_load_keeps_its_failed_message_while_its_position_is_stored() {
 #[test]
 fn a_worker_by_load_that_turns_out_to_have_state_halts() {
     within("a worker by load that has state halts", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let agent = || {
             let fails_from = Arc::new(AtomicU64::new(u64::MAX));
             let make = move || Lazy { sum: None, shown: Arc::default(), fails_from: Arc::clone(&fails_from) };

@@ -8,15 +8,17 @@ use disruptor_engine::replica::{Batch, Source};
 use disruptor_engine::{ConsumeError, Message, Options, Retention, Start, Stream};
 use testkit::{LONG, until, within};
 
+use crate::common::{join, oldest, scratch};
+
 const ORDER: &str = "< sum -> audit >";
 
 #[test]
 fn a_copy_under_load_is_a_prefix_with_matching_positions_snapshots_and_dead_letters() {
     within("copies under load", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let open = |name: &str| Options::new().order(ORDER).open(scratch.path().join(name)).expect("opened");
         let stream = open("live");
-        let [mut sum, mut audit] = ["sum", "audit"].map(|it| stream.named(it, Start::First).expect("named"));
+        let [mut sum, mut audit] = ["sum", "audit"].map(|it| join(&stream, it));
         let mut publisher = stream.publisher();
         let copies = thread::scope(|scope| {
             scope.spawn(move || {
@@ -61,7 +63,7 @@ fn a_copy_under_load_is_a_prefix_with_matching_positions_snapshots_and_dead_lett
             let mut dead = Vec::new();
             copy.dead_letters().expect("opened").read(0, |it| dead.push(it.event.sequence)).expect("read");
             assert!(dead.starts_with(&(7..sum).step_by(50).collect::<Vec<_>>()) && dead.last() < Some(&end));
-            let mut consumer = copy.named("sum", Start::First).expect("named");
+            let mut consumer = join(&copy, "sum");
             if let Some(state) = consumer.load_snapshot().expect("loaded") {
                 let next = consumer.next_sequence();
                 assert!(next <= sum && state == (0..next).sum::<i64>().to_le_bytes());
@@ -74,14 +76,14 @@ fn a_copy_under_load_is_a_prefix_with_matching_positions_snapshots_and_dead_lett
 
 #[test]
 fn timers_survive_even_if_retention_has_removed_their_events() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let options = Options::new().keep(Retention::Age(Duration::from_millis(1)));
     let stream = options.open(scratch.path().join("live")).expect("opened");
     let (mut publisher, later) = (stream.publisher(), SystemTime::now() + 100 * LONG);
     publisher.publish_at(later, "removed").expect("published").wait().expect("committed");
     // The timer file is rewritten when a timer fires. Retention can then remove the timers' events.
     publisher.publish_at(SystemTime::now(), "fired").expect("published").wait().expect("committed");
-    until("the events expire", || stream.first_sequence().expect("a journal") == 3);
+    until("the events expire", || oldest(&stream) == 3);
     let gone = Events::of(&stream, 0..3).read(&mut Batch::default(), 1);
     assert!(matches!(gone, Err(ConsumeError::Gone { first: 3, .. })), "{gone:?}");
     stream.position("hold", 3).expect("a position");
@@ -90,16 +92,16 @@ fn timers_survive_even_if_retention_has_removed_their_events() {
     stream.back_up(scratch.path().join("copy")).expect("copied");
     let copy = Options::new().keep(Retention::Age(Duration::from_millis(1)));
     let copy = copy.open(scratch.path().join("copy")).expect("opened");
-    assert_eq!((copy.first_sequence().expect("a journal"), copy.committed()), (3, 4));
+    assert_eq!((oldest(&copy), copy.committed()), (3, 4));
     copy.remove_consumer("hold").expect("removed");
-    until("the copy's events expire", || copy.first_sequence().expect("a journal") == 4);
+    until("the copy's events expire", || oldest(&copy) == 4);
     let timers = Source::new(&copy, "source").expect("a source").old_timers().expect("read");
     assert_eq!(timers.iter().map(|(sequence, _)| *sequence).collect::<Vec<_>>(), [0, 3]);
 }
 
 #[test]
 fn uncommitted_events_are_left_out_and_an_existing_directory_is_never_touched() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = Options::new().commit_after("replicate").open(scratch.path().join("live")).expect("opened");
     let mut source = Source::new(&stream, "replicate").expect("a source");
     let _receipt =

@@ -2,29 +2,31 @@
 
 use std::time::{Duration, SystemTime};
 
-use disruptor_engine::{Message, Options, Retention, Start, Stream};
+use disruptor_engine::{Message, Options, Retention, Stream};
 use testkit::until;
+
+use crate::common::{commit, fresh, join, oldest, scratch, tiny_segments};
 
 #[test]
 fn events_of_a_quiet_stream_expire_once_they_are_handled() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let options = Options::new().keep(Retention::Age(Duration::from_millis(1)));
     for sequence in 0..3 {
         let stream = options.clone().open(scratch.path()).expect("opened");
-        let mut consumer = stream.named("audit", Start::First).expect("the name is free");
+        let mut consumer = join(&stream, "audit");
         consumer.store().expect("stored");
-        assert_eq!(stream.publisher().publish("visit").expect("open").wait().expect("committed"), sequence);
+        assert_eq!(commit(&stream, "visit"), sequence);
         assert_eq!(consumer.next().expect("it is kept").map(|event| event.sequence), Some(sequence));
         assert!(consumer.next_within(Duration::from_millis(1)).expect("readable").is_none());
         consumer.store().expect("stored");
-        until("the event to expire", || stream.first_sequence().expect("a journal") > sequence);
+        until("the event to expire", || oldest(&stream) > sequence);
     }
 }
 
 #[test]
 fn an_event_is_as_old_as_its_own_time_also_in_a_copy() {
     const DAY: Duration = Duration::from_secs(86_400);
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let open =
         |name, retention| Options::new().keep(retention).open(scratch.path().join(name)).expect("opened");
     // Retention runs at least when a stream opens.
@@ -37,7 +39,7 @@ fn an_event_is_as_old_as_its_own_time_also_in_a_copy() {
     let events = [90, 60, 30, 0, 80].map(|days| Message::new("visit").time(SystemTime::now() - DAY * days));
     let stream = open("live", Retention::Age(DAY * 100));
     for event in events {
-        stream.publisher().publish(event).expect("published").wait().expect("committed");
+        commit(&stream, event);
     }
     stream.back_up(scratch.path().join("copy")).expect("copied");
     drop(stream);
@@ -50,10 +52,9 @@ fn an_event_is_as_old_as_its_own_time_also_in_a_copy() {
 #[test]
 fn an_idle_stream_erases_cut_files_and_reasons_once_they_have_expired() {
     const HOUR: Duration = Duration::from_secs(3600);
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = Stream::open(scratch.path()).expect("opened");
-    let mut consumer = stream.named("audit", Start::First).expect("the name is free");
-    stream.publisher().publish("visit").expect("open").wait().expect("committed");
+    let (scratch, stream) = fresh(Options::new());
+    let mut consumer = join(&stream, "audit");
+    commit(&stream, "visit");
     consumer.next().expect("it is kept");
     consumer.reject("Anna is unknown").expect("stored");
     assert!(consumer.next_within(Duration::from_millis(1)).expect("readable").is_none());
@@ -83,25 +84,20 @@ fn an_idle_stream_erases_cut_files_and_reasons_once_they_have_expired() {
 
 #[test]
 fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let options = || Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));
+    let scratch = scratch();
+    let options = || tiny_segments().keep(Retention::Size(1));
     // The sizes vary, so that in some rounds the last segment is full when the stream starts.
     for round in 0..60 {
         let stream = options().open(scratch.path()).expect("opened");
         stream.position("behind", 0).expect("a position");
-        assert_eq!(stream.first_sequence().expect("readable"), 0, "round {round}");
-        stream
-            .publisher()
-            .publish(&*"x".repeat(3_000 + round * 13))
-            .expect("published")
-            .wait()
-            .expect("committed");
+        assert_eq!(oldest(&stream), 0, "round {round}");
+        commit(&stream, &*"x".repeat(3_000 + round * 13));
     }
 }
 
 #[test]
 fn an_outdated_file_of_timers_is_rewritten_without_a_new_event() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let open = |retention| Options::new().keep(retention).open(scratch.path()).expect("opened");
     let timers = scratch.path().join("timers");
     let stream = open(Retention::All);
@@ -110,20 +106,20 @@ fn an_outdated_file_of_timers_is_rewritten_without_a_new_event() {
     drop(stream);
     let outdated = std::fs::read(&timers).expect("closing saves the timers");
     let stream = open(Retention::All);
-    stream.publisher().publish("visit").expect("published").wait().expect("committed");
+    commit(&stream, "visit");
     drop(stream);
     // A killed process leaves the file as it was.
     std::fs::write(&timers, outdated).expect("written");
 
     drop(open(Retention::All));
     let stream = open(Retention::Age(Duration::from_millis(1)));
-    until("the events to expire", || stream.first_sequence().expect("readable") == 2);
+    until("the events to expire", || oldest(&stream) == 2);
     assert!(std::fs::read(&timers).expect("readable").ends_with(b"wake me"));
 }
 
 #[test]
 fn ids_that_fill_their_budget_give_way_once_retention_has_removed_their_events() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let account = disruptor_engine::memory::Budget::new(16 << 20).account("orders");
     let options = Options::new().ring(64).memory(account).keep(Retention::Age(Duration::from_millis(1)));
     // With an index, the ids would move to the disk.
@@ -139,37 +135,37 @@ fn ids_that_fill_their_budget_give_way_once_retention_has_removed_their_events()
 
 #[test]
 fn a_hold_keeps_the_events_whose_ids_are_in_the_window() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let options = Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));
+    let scratch = scratch();
+    let options = tiny_segments().keep(Retention::Size(1));
     let stream = options.id_window(40).open(scratch.path()).expect("opened");
     let mut publisher = stream.publisher();
     publisher.hold_retention(Duration::from_secs(3600));
     for _ in 0..100 {
         publisher.publish(&*"x".repeat(3_000)).expect("published").wait().expect("committed");
     }
-    let first = || stream.first_sequence().expect("readable");
+    let first = || oldest(&stream);
     until("the events outside the window to be removed", || first() > 50);
     assert!(first() <= 60, "{}", first());
 }
 
 #[test]
 fn a_running_stream_saves_the_kept_ids_of_the_events_that_it_removes() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let options = Options::new().keep_ids("route/").keep(Retention::Age(Duration::from_millis(1)));
     let message = Message::new("").id("route/a");
     let stream = options.clone().open(scratch.path()).expect("opened");
-    stream.publisher().publish(message).expect("published").wait().expect("committed");
-    until("the event to expire", || stream.first_sequence().expect("readable") == 1);
+    commit(&stream, message);
+    until("the event to expire", || oldest(&stream) == 1);
     until("its id to be saved", || stream.note("_ids-0").expect("readable").is_some());
     drop(stream);
     let stream = options.open(scratch.path()).expect("opened");
-    assert_eq!(stream.publisher().publish(message).expect("published").wait().expect("committed"), 0);
+    assert_eq!(commit(&stream, message), 0);
 }
 
 #[test]
 fn a_stream_that_closes_right_after_it_has_removed_events_saves_their_kept_ids() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let options = Options::new().segment_size(16 << 10).max_event(4 << 10);
+    let scratch = scratch();
+    let options = tiny_segments();
     let options = options.keep_ids("route/").keep(Retention::Size(1));
     // In the second round, every event is a duplicate.
     for _ in 0..2 {
@@ -179,20 +175,18 @@ fn a_stream_that_closes_right_after_it_has_removed_events_saves_their_kept_ids()
             let published = stream.publisher().publish(Message::new(&[7; 3_000]).id(&id));
             assert_eq!(published.expect("published").wait().expect("committed"), sequence);
         }
-        until("events to be removed", || stream.first_sequence().expect("readable") > 0);
+        until("events to be removed", || oldest(&stream) > 0);
     }
 }
 
 #[test]
 fn kept_ids_outlive_their_events_until_they_leave_the_window() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let open = |retention| {
         let options = Options::new().id_window(10).keep_ids("route/").keep(retention);
         options.open(scratch.path()).expect("opened")
     };
-    let publish = |stream: &Stream, id: &str| {
-        stream.publisher().publish(Message::new("").id(id)).expect("published").wait().expect("committed")
-    };
+    let publish = |stream: &Stream, id: &str| commit(stream, Message::new("").id(id));
     let short = Retention::Age(Duration::from_millis(1));
     let stream = open(Retention::All);
     assert_eq!(["route/a", "own"].map(|id| publish(&stream, id)), [0, 1]);
@@ -200,7 +194,7 @@ fn kept_ids_outlive_their_events_until_they_leave_the_window() {
     // Each round saves a further id, and must not lose the earlier ones.
     for sequence in 2..5 {
         let stream = open(short);
-        until("the events to expire", || stream.first_sequence().expect("readable") == sequence);
+        until("the events to expire", || oldest(&stream) == sequence);
         drop(stream);
         let stream = open(Retention::All);
         assert_eq!(publish(&stream, "route/a"), 0);

@@ -12,6 +12,8 @@ use testkit::until;
 
 use self::small_disk::SmallDisk;
 
+use crate::common::{commit, oldest, scratch, tiny_segments};
+
 fn store(stream: &Stream, bytes: usize) -> bool {
     stream.publisher().publish(&vec![7; bytes][..]).is_ok_and(|receipt| receipt.wait().is_ok())
 }
@@ -22,7 +24,7 @@ fn retention_frees_a_full_disk_once_the_backlog_is_handled() {
     let idle = IdlePolicy::new(Duration::from_millis(1)).expect("started");
     for retention in [Retention::Age(Duration::from_millis(1)), Retention::Size(1 << 20)] {
         for (goes_idle, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
-            let scratch = tempfile::tempdir().expect("a directory");
+            let scratch = scratch();
             let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 12 << 20) else { return };
             let options = Options::new().ring(64).keep(retention);
             let options = if goes_idle { options.idle(idle.clone()) } else { options };
@@ -38,11 +40,11 @@ fn retention_frees_a_full_disk_once_the_backlog_is_handled() {
             } else {
                 disk.fill();
             }
-            assert_eq!((stream.first_sequence().expect("readable"), stream.committed()), (0, committed));
+            assert_eq!((oldest(&stream), stream.committed()), (0, committed));
             let position = stream.position("billing", 0).expect("it exists");
             position.advance(committed);
             position.store().expect("a position needs no space");
-            until("retention has run", || stream.first_sequence().expect("readable") > 0);
+            until("retention has run", || oldest(&stream) > 0);
             for _ in 0..10 {
                 until("publishing works", || store(&stream, 100_000));
             }
@@ -52,7 +54,7 @@ fn retention_frees_a_full_disk_once_the_backlog_is_handled() {
 
 #[test]
 fn a_segment_that_has_all_expired_events_makes_way_on_a_full_disk() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     // There is room for the first segment, but not for a second.
     let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 400 << 10) else { return };
     let options = Options::new().ring(64).keep(Retention::Age(Duration::from_millis(1)));
@@ -62,13 +64,13 @@ fn a_segment_that_has_all_expired_events_makes_way_on_a_full_disk() {
     let committed = stream.committed();
     position.advance(committed);
     position.store().expect("stored");
-    until("all events have expired", || stream.first_sequence().expect("readable") == committed);
+    until("all events have expired", || oldest(&stream) == committed);
     until("publishing works", || store(&stream, 50_000));
 }
 
 #[test]
 fn a_segment_that_exceeds_a_lowered_limit_makes_way_on_a_full_disk() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 7 << 20) else { return };
     let open = |retention| Options::new().ring(64).keep(retention).open(&disk.0).expect("opened");
     let stream = open(Retention::All);
@@ -81,7 +83,7 @@ fn a_segment_that_exceeds_a_lowered_limit_makes_way_on_a_full_disk() {
 
 #[test]
 fn a_group_goes_on_while_its_dead_letters_have_no_room() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 4 << 20) else { return };
     let stream = Options::new().ring(64).open(&disk.0).expect("opened");
     assert!(store(&stream, 900_000) && store(&stream, 1) && store(&stream, 1));
@@ -100,7 +102,7 @@ fn a_group_goes_on_while_its_dead_letters_have_no_room() {
 
 #[test]
 fn options_that_would_make_the_journal_fail_later_are_caught_first() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let idle = IdlePolicy::new(Duration::MAX).expect("started");
     let refused = Options::new().ring(1000).idle(idle).open(scratch.path()).expect_err("no power of two");
     assert!(refused.to_string().contains("cannot have 1000 slots"), "{refused}");
@@ -121,11 +123,11 @@ fn mount_nearly_full(at: &Path) -> Option<SmallDisk> {
 
 #[test]
 fn kept_ids_leave_the_reserve_alone_and_are_saved_once_there_is_room() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let Some(disk) = mount_nearly_full(&scratch.path().join("disk")) else { return };
-    let options = Options::new().segment_size(16 << 10).max_event(4 << 10).keep_ids("route/");
+    let options = tiny_segments().keep_ids("route/");
     let stream = options.clone().open(disk.0.join("orders")).expect("opened");
-    stream.publisher().publish(Message::new("").id("route/a")).expect("published").wait().expect("committed");
+    commit(&stream, Message::new("").id("route/a"));
     drop(stream);
 
     let options = options.keep(Retention::Age(Duration::from_millis(1)));
@@ -137,9 +139,9 @@ fn kept_ids_leave_the_reserve_alone_and_are_saved_once_there_is_room() {
 
 #[test]
 fn a_standby_spends_its_reserve_on_other_notes_than_kept_ids() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let Some(disk) = mount_nearly_full(&scratch.path().join("disk")) else { return };
-    let options = Options::new().segment_size(16 << 10).max_event(4 << 10);
+    let options = tiny_segments();
     let stream = options.standby().open(disk.0.join("orders")).expect("opened");
     let replica = Replica::new(&stream).expect("a standby");
     let is_stored = |note: &str| {

@@ -15,6 +15,8 @@ use disruptor_engine::{
 use disruptor_journal::tools::Truncation;
 use testkit::{LONG, until, within};
 
+use crate::common::{forward, fresh, join, link, oldest, scratch};
+
 const HOUR: Duration = Duration::from_secs(3600);
 const AT_ONCE: Duration = Duration::from_millis(1);
 const NONE: [Sequence; 0] = [];
@@ -69,7 +71,7 @@ fn letters(stream: &Stream) -> Vec<(Sequence, String)> {
 
 #[test]
 fn a_key_is_with_one_worker_also_after_a_restart() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let both = open(scratch.path(), "aba-ab", &patient());
     assert_eq!((pull(&both.1, 1), pull(&both.1, 9)), (vec![0], vec![1, 3, 5]));
     both.1.ack(&[5, 3], None).expect("acknowledged");
@@ -81,7 +83,7 @@ fn a_key_is_with_one_worker_also_after_a_restart() {
 
 #[test]
 fn an_acknowledgement_counts_although_a_restart_has_forgotten_the_pull() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let both = open(scratch.path(), "----", &patient());
     let pulled = both.1.pull(3).expect("pulled");
     let (_stream, group) = reopen(scratch.path(), both);
@@ -93,7 +95,7 @@ fn an_acknowledgement_counts_although_a_restart_has_forgotten_the_pull() {
 fn after_a_restart_a_lease_finishes_no_event_that_was_never_delivered() {
     // The second pull has too many events for a range lease.
     for count in [2, 300] {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let both = open(scratch.path(), &"-".repeat(count + 3), &patient());
         let (first, second) = (both.1.pull(1).expect("pulled"), both.1.pull(count).expect("pulled"));
         let (_stream, group) = reopen(scratch.path(), both);
@@ -109,7 +111,7 @@ fn after_a_restart_a_lease_finishes_no_event_that_was_never_delivered() {
 #[test]
 fn a_late_worker_finishes_its_events_but_cannot_release_their_key() {
     within("a late worker cannot release a key", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (_stream, group) = open(scratch.path(), "aaa", &patient());
         let late = group.pull(2).expect("pulled");
         time_out(&group, &late);
@@ -130,7 +132,7 @@ fn a_late_worker_finishes_its_events_but_cannot_release_their_key() {
 #[test]
 fn a_poison_event_becomes_a_dead_letter_without_the_events_behind_it() {
     within("a poison event becomes a dead letter", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (stream, group) = open(scratch.path(), "aa-", &patient().attempts(2));
         assert_eq!(pull(&group, 9), [0, 1, 2]);
         group.nack(&[1, 0], None, Duration::ZERO, "no").expect("returned");
@@ -155,7 +157,7 @@ fn a_poison_event_becomes_a_dead_letter_without_the_events_behind_it() {
 
 #[test]
 fn a_recreated_or_rewound_group_ignores_old_leases_and_makes_its_own_dead_letters() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (stream, group) = open(scratch.path(), "--", &patient());
     let first = group.pull(9).expect("pulled").lease();
     group.reject(&[1], Some(first), "no").expect("rejected");
@@ -171,7 +173,7 @@ fn a_recreated_or_rewound_group_ignores_old_leases_and_makes_its_own_dead_letter
 
 #[test]
 fn creating_a_group_if_it_is_missing_keeps_the_options_of_one_that_exists() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (stream, _group) = open(scratch.path(), "a", &patient());
     let other = patient().max_pending(4);
     let options_of =
@@ -182,7 +184,7 @@ fn creating_a_group_if_it_is_missing_keeps_the_options_of_one_that_exists() {
 
 #[test]
 fn a_delayed_event_holds_back_its_key_and_max_pending_holds_back_the_group() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let both = open(scratch.path(), "aab--", &patient().max_pending(4));
     assert_eq!(pull(&both.1, 1), [0]);
     both.1.nack(&[0], None, HOUR, "later").expect("returned");
@@ -197,9 +199,8 @@ fn a_delayed_event_holds_back_its_key_and_max_pending_holds_back_the_group() {
 
 #[test]
 fn a_group_gets_only_what_its_upstream_consumer_and_its_filter_pass() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = Stream::open(scratch.path()).expect("opened");
-    let mut check = stream.named("check", Start::First).expect("a consumer");
+    let (_scratch, stream) = fresh(Options::new());
+    let mut check = join(&stream, "check");
     let group = stream.create_group("work", &patient().after("check"), Start::First).expect("created");
     publish(&stream, "aaaaa");
     assert_eq!((pull(&group, 9), group.info().lag, group.info().waiting), (vec![], 5, 0));
@@ -227,7 +228,7 @@ fn a_save_during_a_pull_leaves_no_lease_on_the_events_that_the_pull_declines() {
     // The pull ends either empty or with a range lease, so it has no other reason to save the state.
     for taken in [0, 1] {
         for refusal in [PullChoice::Skip, PullChoice::Stop, PullChoice::Fail("no".to_owned())] {
-            let scratch = tempfile::tempdir().expect("a directory");
+            let scratch = scratch();
             let (stream, group) = open(scratch.path(), "---", &patient());
             let mut choose = |event: &Event<'_>, _| {
                 stream.maintain_groups();
@@ -243,7 +244,7 @@ fn a_save_during_a_pull_leaves_no_lease_on_the_events_that_the_pull_declines() {
 #[test]
 fn retention_keeps_what_a_group_has_not_finished() {
     within("retention respects a group", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let options = Options::new().segment_size(1 << 20).keep(Retention::Size(1 << 20));
         let stream = options.open(scratch.path()).expect("opened");
         let group = stream.create_group("work", &patient(), Start::First).expect("created");
@@ -257,23 +258,21 @@ fn retention_keeps_what_a_group_has_not_finished() {
         group.ack(&pulled[1..], None).expect("acknowledged");
         stream.maintain_groups();
         (0..8).for_each(|_| _ = add());
-        assert_eq!(stream.first_sequence().expect("readable"), 0);
+        assert_eq!(oldest(&stream), 0);
         stream.remove_group("work").expect("removed");
         assert!(matches!(group.pull(1), Err(GroupError::Unknown { .. })) && stream.groups().is_empty());
-        until("the events are removed", || add() > 0 && stream.first_sequence().expect("readable") > 0);
+        until("the events are removed", || add() > 0 && oldest(&stream) > 0);
     });
 }
 
 #[test]
 fn a_standby_continues_with_the_leaders_groups() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (leader, group) = open(&scratch.path().join("leader"), "abab", &patient().attempts(9));
     let directory = scratch.path().join("standby");
     let standby = Options::new().standby().open(&directory).expect("opened");
-    let (mut source, mut batch) = (Source::new(&leader, "replicate").expect("a source"), Batch::default());
-    let mut replica = Replica::new(&standby).expect("a replica");
-    source.read(&mut batch, usize::MAX).expect("read");
-    replica.append(&batch).expect("appended");
+    let (mut source, mut replica) = link(&leader, &standby);
+    forward(&mut source, &mut replica);
     replica.wait(4).expect("synced");
     for acknowledged in [&[][..], &[0, 2, 3]] {
         pull(&group, 9);
@@ -286,7 +285,7 @@ fn a_standby_continues_with_the_leaders_groups() {
 
 #[test]
 fn a_damaged_group_is_reported_and_can_be_removed_while_the_stream_works() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     drop(open(scratch.path(), "-", &patient()));
     for file in ["snapshot.0", "snapshot.1"] {
         std::fs::write(scratch.path().join("consumers/_group-work").join(file), "damaged").expect("written");
@@ -319,12 +318,11 @@ fn replicate(source: &mut Source, replica: &mut Replica) -> usize {
 
 #[test]
 fn a_new_leader_keeps_the_events_of_a_group_whose_position_it_has_not_stored_yet() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (leader, _group) = open(&scratch.path().join("leader"), "---", &patient());
     let options = Options::new().segment_size(64 << 10).max_event(8 << 10).keep(Retention::Size(1));
     let stream = options.standby().open(scratch.path().join("standby")).expect("opened");
-    let mut source = Source::new(&leader, "replicate").expect("a source");
-    let mut replica = Replica::new(&stream).expect("a replica");
+    let (mut source, mut replica) = link(&leader, &stream);
     replicate(&mut source, &mut replica);
     for progress in source.progress(3, usize::MAX) {
         replica.apply(&progress).expect("applied");
@@ -336,13 +334,13 @@ fn a_new_leader_keeps_the_events_of_a_group_whose_position_it_has_not_stored_yet
     for _ in 0..100 {
         publisher.publish(&[0; 4_000][..]).expect("published").wait().expect("committed");
     }
-    assert_eq!(stream.first_sequence().expect("readable"), 0);
+    assert_eq!(oldest(&stream), 0);
     assert_eq!(pull(&stream.group("work").expect("replicated"), 3), [0, 1, 2]);
 }
 
 #[test]
 fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_notes() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (stream, group) = open(scratch.path(), "--", &patient());
     publish(&stream, "--");
     let old = group.pull(9).expect("pulled").lease();
@@ -372,7 +370,7 @@ fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_not
     assert_eq!(letters(&stream), [(3, "no".to_owned()), (3, "no".to_owned())]);
     assert!(matches!(group.retry(0), Err(GroupError::Invalid { .. })), "its event is lost");
 
-    let mut plain = stream.named("plain", Start::First).expect("named");
+    let mut plain = join(&stream, "plain");
     plain.confirm_by_hand();
     let received = std::iter::from_fn(|| Some(plain.try_next().expect("read")?.sequence));
     assert_eq!(received.collect::<Vec<_>>(), [2, 3, 4]);
@@ -386,7 +384,7 @@ fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_not
 
 #[test]
 fn a_lease_of_the_old_leader_finishes_only_the_events_that_the_new_leader_got() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (leader, group) = open(&scratch.path().join("leader"), "--", &patient());
     let standby = Options::new().standby().open(scratch.path().join("standby")).expect("opened");
     let mut source = Source::new(&leader, "replicate").expect("a source");
@@ -404,12 +402,11 @@ fn a_lease_of_the_old_leader_finishes_only_the_events_that_the_new_leader_got() 
 
 #[test]
 fn an_acknowledgement_saves_little_beside_a_backlog_and_reaches_every_copy() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let path = |name| scratch.path().join(name);
     let (leader, group) = open(&path("leader"), &"-".repeat(4_020), &patient());
     let standby = Options::new().standby().open(path("standby")).expect("opened");
-    let mut source = Source::new(&leader, "replicate").expect("a source");
-    let mut replica = Replica::new(&standby).expect("a replica");
+    let (mut source, mut replica) = link(&leader, &standby);
     let even: Vec<_> = pull(&group, 4_000).into_iter().step_by(2).collect();
     group.ack(&even, None).expect("acknowledged");
     let whole_bytes = replicate(&mut source, &mut replica);
@@ -450,12 +447,11 @@ fn an_acknowledgement_saves_little_beside_a_backlog_and_reaches_every_copy() {
 
 #[test]
 fn the_changes_of_a_recreated_group_are_replicated() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let leader = Stream::open(scratch.path().join("leader")).expect("opened");
     publish(&leader, &"-".repeat(4_000));
     let standby = Options::new().standby().open(scratch.path().join("standby")).expect("opened");
-    let mut source = Source::new(&leader, "replicate").expect("a source");
-    let mut replica = Replica::new(&standby).expect("a replica");
+    let (mut source, mut replica) = link(&leader, &standby);
     // Both groups save their changes equally often.
     for last_acknowledged in [101, 103] {
         let group = leader.create_group("work", &patient(), Start::First).expect("created");
@@ -480,7 +476,7 @@ fn the_changes_of_a_recreated_group_are_replicated() {
 #[test]
 #[cfg(target_os = "linux")]
 fn busy_groups_keep_no_file_open() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let open_files = || {
         let links = std::fs::read_dir("/proc/self/fd").expect("listed").flatten();
         let paths = links.filter_map(|link| std::fs::read_link(link.path()).ok());
@@ -497,7 +493,7 @@ fn busy_groups_keep_no_file_open() {
 #[test]
 fn a_retried_event_goes_before_its_keys_later_events_and_outlives_retention() {
     within("a dead letter is retried", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let options = Options::new().segment_size(1 << 20).keep(Retention::Size(1 << 20));
         let stream = options.open(scratch.path()).expect("opened");
         let group = stream.create_group("work", &patient(), Start::First).expect("created");
@@ -519,7 +515,7 @@ fn a_retried_event_goes_before_its_keys_later_events_and_outlives_retention() {
                 .wait()
                 .expect("committed");
             group.rewind(Start::Live).expect("moved");
-            stream.first_sequence().expect("readable") > 0
+            oldest(&stream) > 0
         });
         let (stream, group) = reopen(scratch.path(), (stream, group));
         group.retry(1).expect("retried");
@@ -544,7 +540,7 @@ struct Seen {
 fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_key() {
     const EVENTS: usize = 3_000;
     within("the workers finish", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let mut random = fastrand::Rng::with_seed(testkit::seed(7));
         let keys: String =
             (0..EVENTS).map(|_| char::from(*random.choice(b"aaaabcdefgh---").expect("a key"))).collect();
@@ -583,7 +579,7 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
 
 #[test]
 fn a_group_that_is_removed_during_a_backup_is_no_damage() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (stream, _group) = open(scratch.path(), "--", &patient());
     let state = backup::State::of(&stream).expect("begun");
     stream.remove_group("work").expect("removed");
@@ -596,7 +592,7 @@ fn a_group_that_is_removed_during_a_backup_is_no_damage() {
 fn an_event_that_crashes_its_worker_is_the_only_dead_letter_of_its_batch() {
     for keys in ["------", "aaaaaa", "ab-ab-"] {
         within("a batch with a bad event", move || {
-            let scratch = tempfile::tempdir().expect("a directory");
+            let scratch = scratch();
             let (stream, group) = open(scratch.path(), keys, &patient());
             let bad = 3;
             let mut handled = Vec::new();

@@ -7,6 +7,8 @@ use std::{env, fs, thread};
 use disruptor_engine::{IdlePolicy, Message, Options, PublishError, Retention, Start, Stream, WaitStrategy};
 use testkit::{LONG, until, within};
 
+use crate::common::{commit, fresh, join, oldest, scratch};
+
 fn options(timeout: Duration) -> Options {
     Options::new().idle(IdlePolicy::new(timeout).expect("started"))
 }
@@ -17,10 +19,6 @@ fn open(directory: &Path) -> Stream {
 
 fn await_idle(stream: &Stream) {
     until("the stream to go idle", || stream.idle_since().is_some());
-}
-
-fn publish<'a>(stream: &Stream, message: impl Into<Message<'a>>) -> i64 {
-    stream.publisher().publish(message).expect("published").wait().expect("committed")
 }
 
 fn payloads(stream: &Stream) -> Vec<String> {
@@ -43,14 +41,14 @@ fn open_files(directory: &Path) -> Vec<String> {
 #[test]
 #[cfg(target_os = "linux")]
 fn an_idle_stream_keeps_only_its_lock_open_and_reading_does_not_wake_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = open(scratch.path());
-    drop(stream.named("audit", Start::First).expect("the name is free"));
+    drop(join(&stream, "audit"));
     stream.save_note("color", b"red").expect("saved");
-    publish(&stream, "sell");
+    commit(&stream, "sell");
     await_idle(&stream);
     let since = stream.idle_since();
-    assert_eq!((payloads(&stream), stream.first_sequence().expect("readable")), (vec!["sell".to_owned()], 0));
+    assert_eq!((payloads(&stream), oldest(&stream)), (vec!["sell".to_owned()], 0));
     assert_eq!((stream.next_sequence(), stream.unavailable(), stream.idle_since()), (1, None, since));
     until("all other files to be closed", || open_files(scratch.path()) == ["journal/lock"]);
     assert!(Stream::open(scratch.path()).is_err(), "the idle stream is still the only writer");
@@ -61,14 +59,14 @@ fn an_idle_stream_keeps_only_its_lock_open_and_reading_does_not_wake_it() {
 #[test]
 fn ids_and_waiting_consumers_outlast_idleness_and_closing_ends_the_consumers() {
     within("ids and waiting consumers outlast idleness", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let stream = open(scratch.path());
         let mut consumer = stream.consumer(Start::First);
         let reader = thread::spawn(move || {
             std::iter::from_fn(|| Some(consumer.next().ok()??.sequence)).collect::<Vec<_>>()
         });
         for (id, sequence) in [("a", 0), ("b", 1), ("a", 0), ("c", 2)] {
-            assert_eq!(publish(&stream, Message::new("sell").id(id)), sequence);
+            assert_eq!(commit(&stream, Message::new("sell").id(id)), sequence);
             await_idle(&stream);
         }
         stream.clone().close();
@@ -80,7 +78,7 @@ fn ids_and_waiting_consumers_outlast_idleness_and_closing_ends_the_consumers() {
 #[test]
 fn timers_wake_an_idle_stream_also_after_a_restart() {
     within("timers wake an idle stream", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let mut stream = open(scratch.path());
         for restarts in [false, true] {
             let due = SystemTime::now() + Duration::from_millis(300);
@@ -102,19 +100,19 @@ fn timers_wake_an_idle_stream_also_after_a_restart() {
 
 #[test]
 fn events_of_an_idle_stream_expire_once_they_are_handled() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let options = options(Duration::ZERO).keep(Retention::Age(Duration::from_millis(200)));
     let stream = options.clone().open(scratch.path()).expect("opened");
-    publish(&stream, "visit");
-    until("the first event to expire", || stream.first_sequence().expect("a journal") == 1);
+    commit(&stream, "visit");
+    until("the first event to expire", || oldest(&stream) == 1);
 
-    publish(&stream, "visit");
+    commit(&stream, "visit");
     drop(stream);
     let stream = options.open(scratch.path()).expect("opened");
-    until("the second event to expire", || stream.first_sequence().expect("a journal") == 2);
+    until("the second event to expire", || oldest(&stream) == 2);
 
-    let mut consumer = stream.named("audit", Start::First).expect("the name is free");
-    publish(&stream, "visit");
+    let mut consumer = join(&stream, "audit");
+    commit(&stream, "visit");
     thread::sleep(Duration::from_millis(400));
     await_idle(&stream);
     assert_eq!(consumer.next().expect("it is kept").map(|event| event.sequence), Some(2));
@@ -122,13 +120,13 @@ fn events_of_an_idle_stream_expire_once_they_are_handled() {
     // segment.
     assert!(consumer.next_within(Duration::ZERO).expect("readable").is_none());
     consumer.store().expect("stored");
-    until("the third event to expire", || stream.first_sequence().expect("a journal") == 3);
+    until("the third event to expire", || oldest(&stream) == 3);
 }
 
 #[test]
 fn at_the_limit_of_active_streams_publishers_wait_and_then_learn_the_reason() {
     within("the limit of active streams", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let policy = IdlePolicy::new(LONG).expect("started");
         policy.limit_active(1, "no more files");
         let open =
@@ -150,9 +148,9 @@ fn at_the_limit_of_active_streams_publishers_wait_and_then_learn_the_reason() {
 
 #[test]
 fn an_idle_stream_whose_journal_was_removed_becomes_unavailable() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = open(scratch.path());
-    publish(&stream, "sell");
+    commit(&stream, "sell");
     await_idle(&stream);
     fs::remove_dir_all(scratch.path().join("journal")).expect("removed");
     assert!(matches!(stream.publisher().publish("buy"), Err(PublishError::Unavailable { .. })));
@@ -161,7 +159,7 @@ fn an_idle_stream_whose_journal_was_removed_becomes_unavailable() {
 
 #[test]
 fn streams_that_spin_or_replicate_never_go_idle() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let idle = || options(Duration::ZERO);
     for options in [idle().wait(WaitStrategy::Sleeping), idle().standby(), idle().commit_after("copy")] {
         let stream = options.open(scratch.path()).expect("opened");
@@ -176,9 +174,8 @@ fn no_event_is_lost_or_doubled_when_publishing_races_with_going_idle() {
     let number = |name, default| env::var(name).map_or(default, |text| text.parse().expect("a number"));
     let rounds: u64 = number("IDLE_ROUNDS", 150);
     let seed = testkit::seed(1);
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = options(Duration::ZERO).ring(4).open(scratch.path()).expect("opened");
-    let mut follower = stream.named("follower", Start::First).expect("the name is free");
+    let (scratch, stream) = fresh(options(Duration::ZERO).ring(4));
+    let mut follower = join(&stream, "follower");
     let follower = thread::spawn(move || {
         let next =
             || Some(String::from_utf8_lossy(follower.next().expect("readable")?.payload()).into_owned());

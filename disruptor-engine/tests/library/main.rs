@@ -5,6 +5,7 @@ mod agents_memory;
 mod agents_random;
 mod agents_state;
 mod backup;
+mod common;
 mod expiry;
 mod full_disk;
 mod groups;

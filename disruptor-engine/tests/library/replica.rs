@@ -9,35 +9,14 @@ use std::time::{Duration, SystemTime};
 
 use disruptor_engine::replica::{Batch, Mirror, Progress, Replica, Source};
 use disruptor_engine::{
-    CommitError, Condition, Consumer, Message, Options, Outcome, PublishError, Retention, Sequence, Start,
-    Stream,
+    CommitError, Condition, Message, Options, Outcome, PublishError, Retention, Start, Stream,
 };
 use disruptor_journal::tools::Truncation;
-use testkit::{LONG, until, within};
+use testkit::{until, within};
+
+use crate::common::{commit, fresh, join, link, numbers, publish, scratch, small, take};
 
 const COPY: &str = "replicate";
-
-fn small() -> Options {
-    Options::new().segment_size(64 << 10).max_event(8 << 10).ring(64).window(16 << 10)
-}
-
-fn numbers(range: std::ops::Range<Sequence>) -> Vec<String> {
-    range.map(|number| number.to_string()).collect()
-}
-
-fn publish(stream: &Stream, range: std::ops::Range<Sequence>) {
-    let mut publisher = stream.publisher();
-    let receipts = numbers(range).into_iter().map(|text| publisher.publish(&*text).expect("published"));
-    receipts.last().expect("there are some").wait().expect("committed");
-}
-
-fn take(consumer: &mut Consumer, count: usize) -> Vec<String> {
-    let next = |_| {
-        let event = consumer.next_within(LONG).expect("readable").expect("it comes");
-        String::from_utf8(event.payload().to_vec()).expect("text")
-    };
-    (0..count).map(next).collect()
-}
 
 /// Replicates everything that the source can read.
 fn copy(source: &mut Source, replica: &mut Replica) {
@@ -57,7 +36,7 @@ fn copy(source: &mut Source, replica: &mut Replica) {
 }
 
 fn directories() -> (tempfile::TempDir, std::path::PathBuf, std::path::PathBuf) {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (here, there) = (scratch.path().join("here"), scratch.path().join("there"));
     (scratch, here, there)
 }
@@ -68,13 +47,12 @@ fn a_standby_takes_over_with_events_ids_positions_and_outcomes() {
         let (_scratch, here, there) = directories();
         let leader = small().open(&here).expect("opened");
         let standby = small().standby().open(&there).expect("opened");
-        let (mut source, mut replica) =
-            (Source::new(&leader, COPY).expect("created"), Replica::new(&standby).expect("created"));
+        let (mut source, mut replica) = link(&leader, &standby);
         assert_eq!(standby.publisher().publish("no").expect_err("a copy"), PublishError::Standby);
 
         publish(&leader, 0..500);
         let paid = leader.publisher().publish(Message::new("pay").id("request-7")).expect("published");
-        let mut risk = leader.named("risk", Start::First).expect("named");
+        let mut risk = join(&leader, "risk");
         take(&mut risk, 300);
         risk.reject("too large").expect("rejected");
         risk.done().expect("done");
@@ -84,7 +62,7 @@ fn a_standby_takes_over_with_events_ids_positions_and_outcomes() {
         standby.lead();
         let again = standby.publisher().publish(Message::new("pay").id("request-7")).expect("published");
         assert_eq!((again.is_new(), again.sequence()), (false, paid.sequence()));
-        let mut risk = standby.named("risk", Start::First).expect("named");
+        let mut risk = join(&standby, "risk");
         assert_eq!(take(&mut risk, 200), numbers(300..500));
         let mut all = standby.consumer(Start::First);
         assert_eq!(take(&mut all, 500), numbers(0..500));
@@ -182,8 +160,7 @@ fn timers_of_a_standby_fire_once_it_leads() {
         let (_scratch, here, there) = directories();
         let leader = small().open(&here).expect("opened");
         let standby = small().standby().open(&there).expect("opened");
-        let (mut source, mut replica) =
-            (Source::new(&leader, COPY).expect("created"), Replica::new(&standby).expect("created"));
+        let (mut source, mut replica) = link(&leader, &standby);
         let mut publisher = leader.publisher();
         let soon = SystemTime::now() + Duration::from_millis(50);
         publisher.publish_at(soon, "fired by the leader").expect("published").wait().expect("committed");
@@ -252,12 +229,11 @@ fn a_reader_of_a_stream_that_was_closed_and_cut_gets_an_error() {
 #[test]
 fn a_replica_gets_events_of_different_ages_apart() {
     const DAY: Duration = Duration::from_secs(86_400);
-    let scratch = tempfile::tempdir().expect("a directory");
-    let leader = Options::new().keep(Retention::Age(DAY * 100)).open(scratch.path()).expect("opened");
+    let (_scratch, leader) = fresh(Options::new().keep(Retention::Age(DAY * 100)));
     let source = Source::new(&leader, COPY).expect("created");
     for days in [90, 80, 50, 0] {
         let event = Message::new("visit").time(SystemTime::now() - DAY * days);
-        leader.publisher().publish(event).expect("published").wait().expect("committed");
+        commit(&leader, event);
     }
     let mut batch = Batch::default();
     for (from, end) in [(0, 2), (2, 3), (3, 4)] {
@@ -268,7 +244,7 @@ fn a_replica_gets_events_of_different_ages_apart() {
 
 #[test]
 fn a_conditional_append_is_read_whole() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let here = scratch.path().join("here");
     let leader = Options::new().open(&here).expect("opened");
     let source = Source::new(&leader, COPY).expect("created");
@@ -316,8 +292,7 @@ fn with_shared_retention_a_replica_removes_only_what_the_leader_has_decided() {
         let options = small().keep(Retention::Size(1)).share_retention();
         let leader = options.clone().standby().open(&here).expect("opened");
         let standby = options.standby().open(&there).expect("opened");
-        let mut source = Source::new(&leader, COPY).expect("created");
-        let mut replica = Replica::new(&standby).expect("created");
+        let (mut source, mut replica) = link(&leader, &standby);
         let notes = source.watch_notes();
         leader.lead();
         // The standby never hears of this consumer.
@@ -325,12 +300,7 @@ fn with_shared_retention_a_replica_removes_only_what_the_leader_has_decided() {
         let mut batch = Batch::default();
         let mut add_events = |count| {
             for _ in 0..count {
-                leader
-                    .publisher()
-                    .publish(&*"x".repeat(7_000))
-                    .expect("published")
-                    .wait()
-                    .expect("committed");
+                commit(&leader, &*"x".repeat(7_000));
                 source.read(&mut batch, 1 << 20).expect("read");
                 replica.append(&batch).expect("appended");
                 source.confirm(replica.next_sequence()).expect("confirmed");
@@ -374,7 +344,7 @@ fn a_leader_lets_no_event_expire_while_expiry_is_suspended() {
         let first = |stream: &Stream| stream.first_sequence().expect("readable");
         until("many events to expire without a suspension", || {
             for stream in [&suspended, &control] {
-                stream.publisher().publish(&*event).expect("published").wait().expect("committed");
+                commit(stream, &*event);
             }
             first(&control) > 40
         });
@@ -387,8 +357,7 @@ fn a_leader_lets_no_event_expire_while_expiry_is_suspended() {
 
 #[test]
 fn a_removal_hides_no_save_from_a_mirror() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = Stream::open(scratch.path()).expect("opened");
+    let (_scratch, stream) = fresh(Options::new());
     let mirror = Mirror::new(&stream);
     stream.save_note("removed", b"old").expect("saved");
     let exported = mirror.saves();
@@ -399,8 +368,7 @@ fn a_removal_hides_no_save_from_a_mirror() {
 
 #[test]
 fn a_replica_does_not_take_a_lost_note_for_one_that_was_never_saved() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = Options::new().standby().open(scratch.path()).expect("opened");
+    let (scratch, stream) = fresh(Options::new().standby());
     stream.save_note("color", b"red").expect("saved");
     std::fs::remove_file(scratch.path().join("consumers/_note-color/snapshot")).expect("removed");
     assert!(matches!(stream.note("color"), Err(disruptor_engine::Error::Lost { .. })));
@@ -410,11 +378,11 @@ fn a_replica_does_not_take_a_lost_note_for_one_that_was_never_saved() {
 #[test]
 fn a_removed_consumer_of_the_order_starts_over_and_still_follows_its_upstream() {
     within("an ordered consumer is removed", || {
-        let directory = tempfile::tempdir().expect("a directory");
+        let directory = scratch();
         let stream = small().order("< first -> second >").open(directory.path()).expect("opened");
         publish(&stream, 0..3);
         for name in ["first", "second"] {
-            let mut consumer = stream.named(name, Start::First).expect("free");
+            let mut consumer = join(&stream, name);
             take(&mut consumer, 3);
             assert!(consumer.try_next().expect("readable").is_none());
             consumer.save_snapshot(b"state").expect("saved");
@@ -427,9 +395,9 @@ fn a_removed_consumer_of_the_order_starts_over_and_still_follows_its_upstream() 
             assert_eq!(replica.saved_up_to(name), None);
         }
 
-        let mut second = stream.named("second", Start::First).expect("free");
+        let mut second = join(&stream, "second");
         assert!(second.try_next().expect("readable").is_none(), "`first` has handled nothing yet");
-        let mut first = stream.named("first", Start::First).expect("free");
+        let mut first = join(&stream, "first");
         assert_eq!(take(&mut first, 3), numbers(0..3));
         assert!(first.try_next().expect("readable").is_none());
         assert_eq!(take(&mut second, 3), numbers(0..3));

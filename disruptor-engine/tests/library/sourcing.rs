@@ -7,13 +7,15 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fs, thread};
 
 use disruptor_engine::memory::Budget;
-use disruptor_engine::replica::{Batch, Replica, Source};
+use disruptor_engine::replica::Source;
 use disruptor_engine::{
     Attributes, Condition, ConsumeError, Consumer, IdempotencyKey, IdlePolicy, Message, Next, Options,
     PublishError, Retention, Sequence, Start, Stream,
 };
 use disruptor_journal::tools::Truncation;
 use testkit::{LONG, until, within};
+
+use crate::common::{commit, forward, fresh, join, link, oldest, scratch};
 
 const KEYS: [&str; 7] = ["a", "b", "c", "d", "e", "f", ""];
 
@@ -74,7 +76,7 @@ fn append(stream: &Stream, condition: Condition<'_>) -> Result<Sequence, Publish
 
 #[test]
 fn lookups_match_the_journal_whatever_happens_to_the_index() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let open = || small().open(scratch.path()).expect("opened");
     let stream = open();
     check_lookups(&stream);
@@ -114,7 +116,7 @@ fn lookups_match_the_journal_whatever_happens_to_the_index() {
 
 #[test]
 fn an_index_of_other_events_is_not_used() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (here, there) = (scratch.path().join("here"), scratch.path().join("there"));
     for (directory, shift) in [(&here, 0), (&there, 1)] {
         let stream = small().open(directory).expect("opened");
@@ -133,7 +135,7 @@ fn an_index_of_other_events_is_not_used() {
 
 #[test]
 fn an_idle_stream_frees_its_index_and_merges_its_small_runs() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let (budget, policy) = (Budget::new(64 << 20), IdlePolicy::new(Duration::ZERO).expect("started"));
     let options = Options::new().segment_size(4 << 20).ring(256).idle(policy).memory(budget.account("a"));
     let stream = options.open(scratch.path()).expect("opened");
@@ -151,7 +153,7 @@ fn an_idle_stream_frees_its_index_and_merges_its_small_runs() {
 
 #[test]
 fn an_idle_stream_removes_the_index_of_its_expired_events() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let policy = IdlePolicy::new(Duration::ZERO).expect("started");
     let options = small().idle(policy).keep(Retention::Age(Duration::from_secs(1)));
     let stream = options.open(scratch.path()).expect("opened");
@@ -167,8 +169,7 @@ fn an_idle_stream_removes_the_index_of_its_expired_events() {
 
 #[test]
 fn only_a_stream_with_keys_builds_an_index_by_itself() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = small().open(scratch.path()).expect("opened");
+    let (scratch, stream) = fresh(small());
     let plain = std::iter::repeat_n(Message::new(&[7; 100]), 3_000);
     stream.publisher().publish_batch(plain).expect("published").wait().expect("committed");
     drop(stream);
@@ -194,10 +195,9 @@ fn the_memory_of_the_index_does_not_grow_with_the_number_of_keys() {
 
 #[test]
 fn a_consumer_with_a_key_follows_seeks_and_respects_its_upstream_consumer() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = small().open(scratch.path()).expect("opened");
+    let (_scratch, stream) = fresh(small());
     fill(&stream, 0..20, 0);
-    let mut risk = stream.named("risk", Start::First).expect("named");
+    let mut risk = join(&stream, "risk");
     for sequence in 0..16 {
         risk.next().expect("readable");
         if sequence == 8 {
@@ -225,8 +225,7 @@ fn a_consumer_with_a_key_follows_seeks_and_respects_its_upstream_consumer() {
 
 #[test]
 fn removed_events_never_count_as_no_event() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = small().keep(Retention::Size(256 << 10)).open(scratch.path()).expect("opened");
+    let (scratch, stream) = fresh(small().keep(Retention::Size(256 << 10)));
     let hold = stream.position("hold", 0).expect("a position");
     assert_eq!(append(&stream, Condition::key("old", None)), Ok(0));
     fill(&stream, 1..3_000, 0);
@@ -236,11 +235,11 @@ fn removed_events_never_count_as_no_event() {
     hold.store().expect("stored");
     until("retention to remove events", || {
         fill(&stream, 0..100, 0);
-        stream.first_sequence().expect("readable") > 0
+        oldest(&stream) > 0
     });
     drop(stream);
     let stream = small().open(scratch.path()).expect("opened");
-    let first = stream.first_sequence().expect("readable");
+    let first = oldest(&stream);
     for last in [None, Some(0)] {
         assert_eq!(append(&stream, Condition::key("old", last)), Err(PublishError::HistoryRemoved { first }));
     }
@@ -257,7 +256,7 @@ fn removed_events_never_count_as_no_event() {
 #[test]
 fn no_event_gets_between_a_check_and_its_append() {
     within("racing appends", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (stream, is_done) =
             (small().ring(16).open(scratch.path()).expect("opened"), AtomicBool::new(false));
         let contend = |has_key: bool| {
@@ -290,7 +289,7 @@ fn no_event_gets_between_a_check_and_its_append() {
             is_done.store(true, Ordering::Relaxed);
             assert!(results.iter().all(Result::is_ok));
         });
-        stream.publisher().publish("end").expect("published").wait().expect("committed");
+        commit(&stream, "end");
         let (mut consumer, mut last_of_key, mut checked) = (stream.consumer(Start::First), -1, 0);
         let mut awaits_second = false;
         while let Some(event) = consumer.try_next().expect("readable") {
@@ -309,8 +308,7 @@ fn no_event_gets_between_a_check_and_its_append() {
 
 #[test]
 fn an_uncommitted_event_delays_only_the_conditions_that_depend_on_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = small().commit_after("replicate").open(scratch.path()).expect("opened");
+    let (_scratch, stream) = fresh(small().commit_after("replicate"));
     let (mut source, mut publisher) =
         (Source::new(&stream, "replicate").expect("created"), stream.publisher());
     let mut commit = |next| {
@@ -337,8 +335,7 @@ fn an_uncommitted_event_delays_only_the_conditions_that_depend_on_it() {
 
 #[test]
 fn a_retry_completes_a_partly_stored_append_unless_another_event_has_followed() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let stream = small().open(scratch.path()).expect("opened");
+    let (_scratch, stream) = fresh(small());
     let mut publisher = stream.publisher();
     for (key, is_interrupted) in [("a", false), ("b", true)] {
         let (id, messages) = (IdempotencyKey::new(key), ["1", "2"].map(|it| Message::new(it).key(key)));
@@ -359,7 +356,7 @@ fn a_retry_completes_a_partly_stored_append_unless_another_event_has_followed() 
 
 #[test]
 fn a_standby_has_its_own_index_and_takes_over_with_conditions_and_attributes() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let leader = small().open(scratch.path().join("here")).expect("opened");
     let standby = small().standby().open(scratch.path().join("there")).expect("opened");
     fill(&leader, 0..1_500, 0);
@@ -370,10 +367,8 @@ fn a_standby_has_its_own_index_and_takes_over_with_conditions_and_attributes() {
     let publish = |stream: &Stream| stream.publisher().publish_if(Condition::key("z", None), &[message]);
     publish(&leader).expect("published").wait().expect("committed");
 
-    let (mut source, mut batch) = (Source::new(&leader, "replicate").expect("created"), Batch::default());
-    let mut replica = Replica::new(&standby).expect("created");
-    source.read(&mut batch, usize::MAX).expect("read");
-    replica.append(&batch).expect("appended");
+    let (mut source, mut replica) = link(&leader, &standby);
+    forward(&mut source, &mut replica);
     until("the commit", || standby.committed() == 1_501);
     check_lookups(&standby);
     assert_eq!(publish(&standby).map(drop), Err(PublishError::Standby));

@@ -1,45 +1,21 @@
 //! Tests the public API of streams: publishing, reading, restarts, order, outcomes, timers and retention.
 
-use std::ops::Range;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
 use disruptor_engine::{
-    ConsumeError, Consumer, Error, Message, Options, Outcome, PublishError, Publisher, Reader, Retention,
-    Sequence, Start, Stream,
+    ConsumeError, Error, Message, Options, Outcome, PublishError, Reader, Retention, Sequence, Start, Stream,
 };
 use testkit::{LONG, within};
 
-fn small() -> Options {
-    Options::new().segment_size(64 << 10).max_event(8 << 10).ring(64).window(16 << 10)
-}
-
-/// Returns the payloads of the next `count` events.
-fn take(consumer: &mut Consumer, count: usize) -> Vec<String> {
-    let next = |_| {
-        let event = consumer.next_within(LONG).expect("readable").expect("it comes");
-        String::from_utf8(event.payload().to_vec()).expect("text")
-    };
-    (0..count).map(next).collect()
-}
-
-fn numbers(range: Range<Sequence>) -> Vec<String> {
-    range.map(|number| number.to_string()).collect()
-}
-
-/// Publishes numbers one by one, and waits until the last one is committed.
-fn publish(publisher: &mut Publisher, range: Range<Sequence>) {
-    let receipts = numbers(range).into_iter().map(|text| publisher.publish(&*text).expect("published"));
-    receipts.last().expect("there are some").wait().expect("committed");
-}
+use crate::common::{fresh, join, numbers, publish, scratch, small, take};
 
 #[test]
 fn consumers_get_every_event_in_order_from_any_start() {
     within("consumers get every event in order from any start", || {
         const EVENTS: Sequence = 20_000;
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().open(scratch.path()).expect("opened");
+        let (_scratch, stream) = fresh(small());
         let consumers = [0, 1, 777].map(|from| {
             let mut consumer = stream.consumer(Start::At(from));
             thread::spawn(move || {
@@ -47,7 +23,7 @@ fn consumers_get_every_event_in_order_from_any_start() {
             })
         });
         let mut publisher = stream.publisher();
-        publish(&mut publisher, 0..EVENTS / 2);
+        publish(&stream, 0..EVENTS / 2);
         for batch in numbers(EVENTS / 2..EVENTS).chunks(100) {
             let _ = publisher.publish_batch(batch.iter().map(Message::new)).expect("published");
         }
@@ -61,8 +37,7 @@ fn consumers_get_every_event_in_order_from_any_start() {
 #[test]
 fn events_of_several_publishers_keep_their_order() {
     within("events of several publishers keep their order", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().open(scratch.path()).expect("opened");
+        let (_scratch, stream) = fresh(small());
         thread::scope(|scope| {
             for name in ["a", "b", "c"] {
                 let mut publisher = stream.publisher();
@@ -87,8 +62,7 @@ fn events_of_several_publishers_keep_their_order() {
 #[test]
 fn a_closed_stream_returns_its_remaining_events_and_then_none() {
     within("a closed stream returns its remaining events and then none", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().open(scratch.path()).expect("opened");
+        let (_scratch, stream) = fresh(small());
         let mut publisher = stream.publisher();
         let mut consumer = stream.consumer(Start::First);
         let receipts = numbers(0..100).into_iter().map(|text| publisher.publish(&*text).expect("published"));
@@ -104,7 +78,7 @@ fn a_closed_stream_returns_its_remaining_events_and_then_none() {
 #[test]
 fn a_message_id_is_published_only_once_even_after_a_restart() {
     within("a message id is published only once even after a restart", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         for is_new in [true, false] {
             let stream = small().open(scratch.path()).expect("opened");
             let mut publisher = stream.publisher();
@@ -122,8 +96,7 @@ fn a_message_id_is_published_only_once_even_after_a_restart() {
 #[test]
 fn each_of_many_ids_in_one_call_is_published_only_once() {
     within("each of many ids in one call is published only once", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = Options::new().open(scratch.path()).expect("opened");
+        let (_scratch, stream) = fresh(Options::new());
         let ids: Vec<_> = (0..100).map(|number| format!("request-{number}")).collect();
         let twice = ids.iter().chain(&ids).map(|id| Message::new("pay").id(id));
         assert_eq!(stream.publisher().publish_batch(twice).expect("published").wait(), Ok(99));
@@ -134,11 +107,11 @@ fn each_of_many_ids_in_one_call_is_published_only_once() {
 #[test]
 fn a_named_consumer_continues_where_it_stopped() {
     within("a named consumer continues where it stopped", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         {
             let stream = small().open(scratch.path()).expect("opened");
-            publish(&mut stream.publisher(), 0..10);
-            let mut consumer = stream.named("billing", Start::First).expect("joined");
+            publish(&stream, 0..10);
+            let mut consumer = join(&stream, "billing");
             assert!(matches!(stream.named("billing", Start::First), Err(Error::Taken { .. })));
             assert_eq!(take(&mut consumer, 4), numbers(0..4));
             drop(consumer);
@@ -155,16 +128,15 @@ fn a_named_consumer_continues_where_it_stopped() {
 #[test]
 fn a_snapshot_restores_the_state_and_the_later_events() {
     within("a snapshot restores the state and the later events", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().open(scratch.path()).expect("opened");
-        publish(&mut stream.publisher(), 0..10);
-        let mut consumer = stream.named("book", Start::First).expect("joined");
+        let (_scratch, stream) = fresh(small());
+        publish(&stream, 0..10);
+        let mut consumer = join(&stream, "book");
         assert_eq!(consumer.load_snapshot().expect("readable"), None);
         take(&mut consumer, 4);
         consumer.save_snapshot(b"0 1 2 3").expect("saved");
         take(&mut consumer, 4);
         drop(consumer);
-        let mut consumer = stream.named("book", Start::First).expect("joined");
+        let mut consumer = join(&stream, "book");
         assert_eq!(consumer.load_snapshot().expect("readable").as_deref(), Some(&b"0 1 2 3"[..]));
         assert_eq!(take(&mut consumer, 6), numbers(4..10));
     });
@@ -173,13 +145,12 @@ fn a_snapshot_restores_the_state_and_the_later_events() {
 #[test]
 fn a_later_consumer_gets_only_events_that_earlier_ones_have_accepted() {
     within("a later consumer gets only events that earlier ones have accepted", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().order("< risk -> (book, audit) >").open(scratch.path()).expect("opened");
+        let (_scratch, stream) = fresh(small().order("< risk -> (book, audit) >"));
         let mut publisher = stream.publisher();
         let receipts = ["0", "1", "2", "3", "4"].map(|text| publisher.publish(text).expect("published"));
         receipts[4].wait().expect("committed");
-        let mut risk = stream.named("risk", Start::First).expect("joined");
-        let mut book = stream.named("book", Start::First).expect("joined");
+        let mut risk = join(&stream, "risk");
+        let mut book = join(&stream, "book");
         assert!(book.try_next().expect("readable").is_none());
         take(&mut risk, 2);
         risk.reject("limit exceeded").expect("stored");
@@ -200,7 +171,7 @@ fn a_later_consumer_gets_only_events_that_earlier_ones_have_accepted() {
 #[test]
 fn invalid_orders_and_names_are_refused_with_help() {
     within("invalid orders and names are refused with help", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let error =
             small().order("< a -> b > < b -> a >").open(scratch.path()).expect_err("a cycle").to_string();
         assert!(error.contains("`< a -> b > < b -> a >`") && error.contains("help: "), "{error}");
@@ -214,12 +185,11 @@ fn invalid_orders_and_names_are_refused_with_help() {
 #[test]
 fn a_dead_letter_can_be_changed_and_resent_once() {
     within("a dead letter can be changed and resent once", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().open(scratch.path()).expect("opened");
+        let (_scratch, stream) = fresh(small());
         let mut publisher = stream.publisher();
         let wrong = publisher.publish(Message::new("quantity: -5").kind("order")).expect("published");
         wrong.wait().expect("committed");
-        let mut consumer = stream.named("book", Start::First).expect("joined");
+        let mut consumer = join(&stream, "book");
         take(&mut consumer, 1);
         consumer.give_up("negative quantity").expect("stored");
         consumer.done().expect("stored");
@@ -242,7 +212,7 @@ fn a_dead_letter_can_be_changed_and_resent_once() {
 #[test]
 fn a_timer_publishes_its_event_only_once_even_after_a_restart() {
     within("a timer publishes its event only once even after a restart", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         {
             let stream = small().open(scratch.path()).expect("opened");
             let mut publisher = stream.publisher();
@@ -265,8 +235,7 @@ fn the_largest_timer_fires_and_so_do_later_ones() {
     within("the largest timer fires and so do later ones", || {
         // The limit is `max_event` in the first stream, and the size of a segment in the second.
         for options in [small(), Options::new().segment_size(16 << 10)] {
-            let scratch = tempfile::tempdir().expect("a directory");
-            let stream = options.open(scratch.path()).expect("opened");
+            let (_scratch, stream) = fresh(options);
             let mut publisher = stream.publisher();
             let now = SystemTime::now();
             let too_large = "x".repeat(16 << 10);
@@ -285,7 +254,7 @@ fn the_largest_timer_fires_and_so_do_later_ones() {
 #[test]
 fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
     within("a consumer that is too slow gets the new start of the stream", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let fill = |stream: &Stream| {
             let mut publisher = stream.publisher();
             for _ in 0..1000 {
@@ -311,7 +280,7 @@ fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
         assert!(start > 0 && read == start, "{read} from {start} on");
         // Retention keeps the events that a named consumer hasn't handled.
         let stream = small().keep(Retention::Size(0)).open(scratch.path().join("kept")).expect("opened");
-        let mut slow = stream.named("slow", Start::First).expect("joined");
+        let mut slow = join(&stream, "slow");
         fill(&stream);
         assert_eq!(slow.next().expect("readable").expect("there").sequence, 0);
     });
@@ -320,10 +289,9 @@ fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
 #[test]
 fn reader_times_out_while_timers_are_stored() {
     within("a reader times out while timers are stored", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = Stream::open(scratch.path()).expect("opened");
+        let (scratch, stream) = fresh(Options::new());
         let mut publisher = stream.publisher();
-        publish(&mut publisher, 0..1);
+        publish(&stream, 0..1);
         let mut reader = Reader::open(scratch.path(), 0).expect("there");
         assert!(reader.next_within(LONG).expect("readable").is_some());
         let limit = Duration::from_millis(200);
@@ -349,10 +317,8 @@ fn another_process_reads_committed_events() {
             }
             return;
         }
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().open(scratch.path()).expect("opened");
-        let mut publisher = stream.publisher();
-        publish(&mut publisher, 0..10);
+        let (scratch, stream) = fresh(small());
+        publish(&stream, 0..10);
         let mut child = std::process::Command::new(std::env::current_exe().expect("this test"))
             .args(["stream::another_process_reads_committed_events", "--exact"])
             .env(DIRECTORY, scratch.path())
@@ -360,7 +326,7 @@ fn another_process_reads_committed_events() {
             .spawn()
             .expect("a child");
         for sequence in 10..500 {
-            publish(&mut publisher, sequence..sequence + 1);
+            publish(&stream, sequence..sequence + 1);
         }
         assert!(child.wait().expect("it ends").success());
     });
@@ -369,8 +335,7 @@ fn another_process_reads_committed_events() {
 #[test]
 fn an_event_that_is_too_large_is_refused_and_no_other_is_lost() {
     within("an event that is too large is refused and no other is lost", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().open(scratch.path()).expect("opened");
+        let (_scratch, stream) = fresh(small());
         let mut publisher = stream.publisher();
         let refused = publisher.publish(&[0; 9000]).expect_err("too large");
         assert_eq!(refused, PublishError::TooLarge { bytes: 9010, most: 8192 });
@@ -381,9 +346,8 @@ fn an_event_that_is_too_large_is_refused_and_no_other_is_lost() {
 #[test]
 fn back_pressure_refuses_events_until_the_consumer_catches_up() {
     within("back pressure refuses events until the consumer catches up", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let stream = small().ring(4).open(scratch.path()).expect("opened");
-        let mut consumer = stream.named("slow", Start::First).expect("joined");
+        let (_scratch, stream) = fresh(small().ring(4));
+        let mut consumer = join(&stream, "slow");
         consumer.hold(10);
         let mut publisher = stream.publisher();
         let ended = loop {
@@ -406,13 +370,13 @@ fn back_pressure_refuses_events_until_the_consumer_catches_up() {
 
 #[test]
 fn consumer_after_a_stage_gets_what_the_stage_handled_and_did_not_reject() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = Stream::open(scratch.path().join("stream")).expect("opened");
     let payloads = ["a", "b", "c"].map(Message::new);
     stream.publisher().try_publish_batch(payloads).expect("room").wait().expect("committed");
     assert!(stream.consumer_after("risk", Start::First).is_err(), "there is no such consumer yet");
 
-    let mut risk = stream.named("risk", Start::First).expect("named");
+    let mut risk = join(&stream, "risk");
     let mut after = stream.consumer_after("risk", Start::First).expect("it exists");
     assert!(after.try_next().expect("readable").is_none(), "nothing is handled");
     risk.next().expect("readable").expect("a");

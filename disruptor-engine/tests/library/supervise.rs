@@ -5,10 +5,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use disruptor_engine::replica::{Batch, Replica, Source};
+use disruptor_engine::replica::{Replica, Source};
 use disruptor_engine::supervise::{Backoff, Failure, Plan, Progress, Retry, Step, Supervisor, Taken, Task};
-use disruptor_engine::{BoxError, Event, Options, Outcome, Retention, Sequence, Start, Stream};
+use disruptor_engine::{BoxError, Event, Options, Outcome, Retention, Sequence, Stream};
 use testkit::{until, within};
+
+use crate::common::{commit, forward, join, oldest, scratch, tiny_segments};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -86,12 +88,12 @@ fn open(options: Options, directory: &std::path::Path) -> Stream {
 
 fn publish(stream: &Stream, events: &[&str]) {
     for event in events {
-        stream.publisher().publish(*event).expect("published").wait().expect("committed");
+        commit(stream, *event);
     }
 }
 
 fn supervise(stream: &Stream, attempts: u32) -> (Supervisor<Sender>, Rc<RefCell<Script>>) {
-    let (script, consumer) = (Rc::default(), stream.named("send", Start::First).expect("joined"));
+    let (script, consumer) = (Rc::default(), join(stream, "send"));
     let retry = Retry::new(attempts, Backoff::new(HOUR, 100 * HOUR));
     let task = Sender(Rc::clone(&script), Vec::new());
     (Supervisor::new(task, consumer, retry, Arc::new(Progress::new("send"))), script)
@@ -118,7 +120,7 @@ fn counts(stream: &Stream) -> (u64, [u64; 6]) {
 
 #[test]
 fn the_backoff_starts_again_after_a_dead_letter_and_after_a_success() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = open(Options::new(), scratch.path());
     let (mut supervisor, script) = supervise(&stream, 3);
     let fails = || Err(Failure::Attempt("500".to_owned()));
@@ -132,7 +134,7 @@ fn the_backoff_starts_again_after_a_dead_letter_and_after_a_success() {
 
 #[test]
 fn a_batch_stays_whole_after_a_wait_and_is_split_to_find_a_failing_event() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = open(Options::new(), scratch.path());
     let (mut supervisor, script) = supervise(&stream, 1);
     let (busy, invalid) = (Failure::Wait("429".to_owned()), Failure::Event("422".to_owned()));
@@ -147,7 +149,7 @@ fn a_batch_stays_whole_after_a_wait_and_is_split_to_find_a_failing_event() {
 
 #[test]
 fn events_that_come_again_after_a_rewind_or_a_crash_are_counted_once() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = open(Options::new(), scratch.path());
     let (mut supervisor, script) = supervise(&stream, 1);
     publish(&stream, &["a", "filter", "reject", "!", "b"]);
@@ -168,12 +170,12 @@ fn events_that_come_again_after_a_rewind_or_a_crash_are_counted_once() {
 #[test]
 fn events_that_retention_removes_too_early_are_counted() {
     within("events that retention removes too early are counted", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let options = Options::new().segment_size(16 << 10).max_event(4 << 10).keep(Retention::Size(1));
+        let scratch = scratch();
+        let options = tiny_segments().keep(Retention::Size(1));
         let stream = open(options.keep_at_most(32 << 10), scratch.path());
         let (mut supervisor, script) = supervise(&stream, 1);
         publish(&stream, &[&*"x".repeat(3_000); 40]);
-        until("the first events are removed", || stream.first_sequence().expect("readable") > 0);
+        until("the first events are removed", || oldest(&stream) > 0);
         drain(&mut supervisor);
         let sent = script.borrow().sent.concat().len() as u64;
         assert!(sent < 40);
@@ -183,7 +185,7 @@ fn events_that_retention_removes_too_early_are_counted() {
 
 #[test]
 fn the_largest_event_can_become_a_dead_letter() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = open(Options::new().max_event(17 << 20), scratch.path());
     publish(&stream, &[&"!".repeat((17 << 20) - 10)]);
     let (mut supervisor, _) = supervise(&stream, 1);
@@ -193,15 +195,14 @@ fn the_largest_event_can_become_a_dead_letter() {
 
 #[test]
 fn a_replica_gets_the_counts_with_the_position() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = open(Options::new(), &scratch.path().join("leader"));
     let standby = open(Options::new().standby(), &scratch.path().join("standby"));
     let mut source = Source::new(&stream, "replicate").expect("joined");
     publish(&stream, &["reject", "a", "filter", "reject"]);
     drain(&mut supervise(&stream, 1).0);
-    let (mut replica, mut batch) = (Replica::new(&standby).expect("open"), Batch::default());
-    source.read(&mut batch, usize::MAX).expect("read");
-    replica.append(&batch).expect("appended");
+    let mut replica = Replica::new(&standby).expect("open");
+    forward(&mut source, &mut replica);
     let parts = source.progress(4, usize::MAX).remove(0).split(1);
     assert_eq!(parts.len(), 2);
     parts.iter().for_each(|part| replica.apply(part).expect("applied"));
@@ -213,16 +214,14 @@ fn a_replica_gets_the_counts_with_the_position() {
 /// With 30 pairs of parallel consumers, there are a billion paths from the last consumer to the first.
 #[test]
 fn many_parallel_consumers_cost_no_more_than_their_number_and_reasons_are_cut() {
-    use disruptor_engine::{Options, Outcome, Start};
-
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let pairs: Vec<_> = (0..30).map(|layer| format!("(a{layer}, b{layer})")).collect();
     let options = Options::new().order(format!("< {} -> last >", pairs.join(" -> ")));
     let stream = options.open(scratch.path()).expect("opened");
     let [rejected, passed] = ["no", "yes"].map(|it| stream.publisher().publish(it).expect("published"));
     passed.wait().expect("committed");
     for name in (0..30).flat_map(|layer| [format!("a{layer}"), format!("b{layer}")]).chain(["last".into()]) {
-        let mut consumer = stream.named(&name, Start::First).expect("a consumer");
+        let mut consumer = join(&stream, &name);
         while let Some(event) = consumer.try_next().expect("readable") {
             if name == "b0" && event.payload() == b"no" {
                 consumer.reject("x".repeat(20_000)).expect("stored");

@@ -5,12 +5,14 @@ use std::task::{self, Waker};
 
 use disruptor_engine::{AgentOptions, Context, Engine, Options, Start};
 
+use crate::common::scratch;
+
 const CONSUMERS: usize = 2_000;
 const EVENTS: i64 = 50;
 
 #[test]
 fn thousands_of_tasks_on_one_thread_consume_a_stream() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = scratch();
     let stream = Options::new().segment_size(1 << 20).open(scratch.path().join("stream")).expect("opened");
     let mut publisher = stream.publisher();
     for _ in 0..EVENTS {
@@ -45,7 +47,7 @@ fn thousands_of_tasks_on_one_thread_consume_a_stream() {
 #[test]
 fn a_task_publishes_to_agents_through_a_small_ring() {
     for is_durable in [false, true] {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let (sender, handled) = mpsc::channel();
         let agent = move |number: &u64, _: &mut Context<'_, u64>| Ok(sender.send(*number)?);
         let builder = Engine::builder().ring(4).agent(AgentOptions::stateless("report", agent));
