@@ -51,6 +51,8 @@ pub(super) struct StageSample {
     pub(super) supervisor_status: Option<Status>,
     /// Where the stage sends events.
     pub(super) target: Option<String>,
+    /// What the stage's kind advises if the stage is stuck.
+    pub(super) stuck_help: Option<&'static str>,
     /// The latencies of a service's `journal` or `replicate`.
     pub(super) log_latencies: Option<LatencyHistogram>,
 }
@@ -111,7 +113,7 @@ fn sample_stage(
     supervisor_status: Option<Status>,
     is_service: bool,
 ) -> StageSample {
-    let target = kind_of(hosted.pipeline.spec(), &stage.name).masked_url();
+    let kind = kind_of(hosted.pipeline.spec(), &stage.name);
     // A reading holds the figures from which the engine decides whether a stage is stuck, lagging or failing.
     let reading = Reading {
         position: stage.position,
@@ -125,5 +127,11 @@ fn sample_stage(
     };
     // This is `Some` only for a service's built-in stages `journal` and `replicate`.
     let log_latencies = if is_service { log_latencies(stage, hosted.pipeline.stream()) } else { None };
-    StageSample { reading, supervisor_status, target, log_latencies }
+    StageSample {
+        reading,
+        supervisor_status,
+        target: kind.masked_url(),
+        stuck_help: kind.stuck_help(),
+        log_latencies,
+    }
 }

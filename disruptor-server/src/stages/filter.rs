@@ -23,6 +23,10 @@ impl<'a> Kind<'a> for Filter<'a> {
         if self.is_map { "map" } else { "filter" }
     }
 
+    fn stuck_help(&self) -> Option<&'static str> {
+        Some("The filter is very slow on this event: simplify the filter.")
+    }
+
     fn check(&self, check: &mut Check<'_>) {
         // Errors are reported at a JSON pointer. The empty one stands for the stage's whole definition.
         let error_pointer = "";

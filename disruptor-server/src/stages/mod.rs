@@ -102,6 +102,11 @@ pub(crate) trait Kind<'a> {
         None
     }
 
+    /// Returns what alerts advise if the stage is stuck, unless it has a URL.
+    fn stuck_help(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Returns the stage's own filters, which select the events that it acts on.
     fn selectors(&self) -> Option<[&'a Option<String>; 2]> {
         None

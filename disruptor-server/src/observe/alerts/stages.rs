@@ -160,9 +160,9 @@ impl Stage<'_> {
         match self.status.kind.as_str() {
             "journal" => "Check whether the data directory's disk is full, slow or unmounted.",
             "replicate" => "Check that a majority of the replicas are running and reachable.",
-            "file" => "Check whether the stage's disk is full, slow or unmounted.",
-            "filter" | "map" => "The filter is very slow on this event: simplify the filter.",
-            _ => "Check what blocks the stage. If it stays stuck, restart the server: no event is lost.",
+            _ => self.details.stuck_help.unwrap_or(
+                "Check what blocks the stage. If it stays stuck, restart the server: no event is lost.",
+            ),
         }
         .to_owned()
     }

@@ -37,6 +37,10 @@ impl<'a> Kind<'a> for &'a FileStage {
         "file"
     }
 
+    fn stuck_help(&self) -> Option<&'static str> {
+        Some("Check whether the stage's disk is full, slow or unmounted.")
+    }
+
     fn idle_files(&self) -> usize {
         1
     }
