@@ -38,7 +38,11 @@ where
     B: Into<Body>,
     F: Future<Output = Routed>,
 {
-    let line_to_log = if app.logs_requests() { Some(logged_line(&request)) } else { None };
+    let line_to_log = if app.logs_requests() {
+        Some(format!("{} {}", request.method(), request.uri().path().escape_debug()))
+    } else {
+        None
+    };
     let span = traces::request_span(&request);
     let (client_address, client_to_limit) = identify(app, client, &request);
     // A *ticket* is a short-lived credential in the query string. Move it to the `Authorization` header, so
@@ -181,10 +185,6 @@ fn rejection(failure: ApiError, path: &str) -> Response {
         return (allow, failure).into_response();
     }
     failure.into_response()
-}
-
-fn logged_line<B>(request: &Request<B>) -> String {
-    format!("{} {}", request.method(), request.uri().path().escape_debug())
 }
 
 /// Returns the name for the log: the end user's if the request has one, or else that of the token's holder.

@@ -99,10 +99,8 @@ fn targets_by_pipeline(
         let definition = hosted.pipeline.spec();
         all.insert(definition.name.clone(), export::targets(definition));
     }
-    let targets_if_readable = |definition: Option<Definition>| match definition {
-        Some(definition) => export::targets(&definition),
-        None => Vec::new(),
-    };
+    let targets_if_readable =
+        |definition: Option<Definition>| definition.as_ref().map(export::targets).unwrap_or_default();
     for (name, definition) in replicated {
         all.entry(name).or_insert_with(|| targets_if_readable(definition));
     }
@@ -252,9 +250,17 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
     if matches!(export, Export::State) {
         // A new leader may still be committing events that the previous leader has acknowledged. The client's
         // next request (`Export::End`) asks where the events end, and the answer must include them. So wait.
-        wait_for_pending_commits(&hosted).await?;
+        let stream = hosted.pipeline.stream();
+        let published = stream.next_sequence();
+        // If the stream becomes shorter meanwhile, wait only for the events that it still has.
+        wait_for_commit(stream, || published.min(stream.next_sequence())).await?;
     }
-    let memory = reserve_for_export(&app, name, client_address).await?;
+    let mut memory = app.memory.account(name).with_client(client_address.ip).empty(Use::Requests);
+    let bytes = COPIES_PER_RECORD * RECORD_BYTES;
+    if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(bytes)).await.is_err() {
+        return Err(refuse_for_memory(&app, "the server has no memory for a backup now"));
+    }
+
     stream_records(hosted, identity, export, memory).await
 }
 
@@ -263,24 +269,6 @@ fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>> {
     let Some(service) = find(app, name)?.pipeline.spec().service.clone() else { return Ok(None) };
     let is_replicated = app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.has(&service));
     Ok(if is_replicated { Some(service) } else { None })
-}
-
-/// Waits until the events that were published so far are committed.
-async fn wait_for_pending_commits(hosted: &Hosted) -> Result {
-    let stream = hosted.pipeline.stream();
-    let published = stream.next_sequence();
-    // If the stream becomes shorter meanwhile, wait only for the events that it still has.
-    wait_for_commit(stream, || published.min(stream.next_sequence())).await
-}
-
-/// Reserves the memory for sending a pipeline's records. Fails if it isn't free within `MEMORY_TIMEOUT`.
-async fn reserve_for_export(app: &Shared, name: &str, client_address: ClientAddress) -> Result<Reservation> {
-    let mut memory = app.memory.account(name).with_client(client_address.ip).empty(Use::Requests);
-    let bytes = COPIES_PER_RECORD * RECORD_BYTES;
-    if tokio::time::timeout(MEMORY_TIMEOUT, memory.resize_async(bytes)).await.is_err() {
-        return Err(refuse_for_memory(app, "the server has no memory for a backup now"));
-    }
-    Ok(memory)
 }
 
 /// Begins an export, and returns the response that streams its records. The response keeps `memory` reserved
@@ -468,7 +456,12 @@ async fn unpack(
     let mut unpacker = Unpacker::new(app.pipelines.directory(), name);
     let mut buffer = Vec::new();
     while let Some(chunk) = memory.next_chunk(body, app.settings().limits.read_timeout.0).await? {
-        reserve_for_buffer(memory, buffer.len() + chunk.len()).await?;
+        let bytes = memory.bytes().max(COPIES_PER_RECORD * (buffer.len() + chunk.len()));
+        if bytes > memory.max_bytes() {
+            let help = "restore with `--data` while the server is stopped, or raise `server.memory`";
+            return Err(memory.too_large().help(help));
+        }
+        memory.reserve_total(bytes).await?;
         buffer.extend_from_slice(&chunk);
         while let Some(record) = take_record(&mut buffer) {
             if app.is_stopping() {
@@ -486,17 +479,6 @@ async fn unpack(
     Ok(unpacker)
 }
 
-/// Reserves the memory for processing `buffer_bytes` of records. Never shrinks the request's reservation.
-/// Fails if the records need more memory than one request may have.
-async fn reserve_for_buffer(memory: &mut BodyMemory<'_>, buffer_bytes: usize) -> Result {
-    let bytes = memory.bytes().max(COPIES_PER_RECORD * buffer_bytes);
-    if bytes > memory.max_bytes() {
-        let help = "restore with `--data` while the server is stopped, or raise `server.memory`";
-        return Err(memory.too_large().help(help));
-    }
-    memory.reserve_total(bytes).await
-}
-
 /// Removes the first record from a buffer, and returns it. Returns `None` if that record is incomplete.
 fn take_record(buffer: &mut Vec<u8>) -> Option<Vec<u8>> {
     let size = Record::size(buffer.first_chunk()?);
@@ -504,9 +486,7 @@ fn take_record(buffer: &mut Vec<u8>) -> Option<Vec<u8>> {
         return None;
     }
     let rest = buffer.split_off(size as usize);
-    let record = std::mem::take(buffer);
-    *buffer = rest;
-    Some(record)
+    Some(std::mem::replace(buffer, rest))
 }
 
 /// Passes a record to an unpacker, on a thread that may block. If the record is the pipeline's definition,

@@ -195,7 +195,13 @@ impl<'a> BodyMemory<'a> {
         if is_large && bytes > self.max_bytes() {
             return Err(self.too_large());
         }
-        let mut reservation = self.take_reservation_for(bytes);
+        let mut reservation = if self.stays_in_budget_part(bytes)
+            && let Some(held) = self.reservation.take()
+        {
+            held
+        } else {
+            self.account().empty(budget_part(bytes))
+        };
         if !resize_patiently(&mut reservation, bytes).await {
             self.charge_total(0);
             return Err(refuse_for_memory(self.app, "the server has no memory for this request now"));
@@ -203,17 +209,6 @@ impl<'a> BodyMemory<'a> {
         self.reservation = Some(reservation);
         self.bytes = bytes;
         Ok(())
-    }
-
-    /// Takes the request's reservation if it is in the part of the budget for `bytes`, and otherwise returns
-    /// an empty one.
-    fn take_reservation_for(&mut self, bytes: usize) -> Reservation {
-        if self.stays_in_budget_part(bytes)
-            && let Some(held) = self.reservation.take()
-        {
-            return held;
-        }
-        self.account().empty(budget_part(bytes))
     }
 
     /// Returns the next chunk of a body, or `None` at its end. No data is lost if the future is dropped.
@@ -251,17 +246,14 @@ impl<'a> BodyMemory<'a> {
                     self.decompression = None;
                     return Ok(None);
                 }
-                Step::NeedsInput => self.feed_decompressor(body, read_timeout).await?,
+                Step::NeedsInput => {
+                    let chunk = self.receive_at_pace(body, read_timeout).await?;
+                    if let Some(decompression) = &mut self.decompression {
+                        decompression.decompressor.push(chunk);
+                    }
+                }
             }
         }
-    }
-
-    async fn feed_decompressor(&mut self, body: &mut Body, read_timeout: Duration) -> Result {
-        let chunk = self.receive_at_pace(body, read_timeout).await?;
-        if let Some(decompression) = &mut self.decompression {
-            decompression.decompressor.push(chunk);
-        }
-        Ok(())
     }
 
     /// Waits for the memory that the decompressor needs for its next step. Fails at once if that is more than
@@ -321,21 +313,9 @@ impl<'a> BodyMemory<'a> {
         }
         // The length of a compressed body says nothing about the size of its contents.
         let total_bytes = if self.decompression.is_some() { None } else { content_length };
-        self.join_chunks(&mut body, read_timeout, total_bytes, limit).await
-    }
-
-    /// Joins the chunks of a body, and reserves memory as they arrive. Returns `None` if the body is larger
-    /// than `limit`. `total_bytes` is the size of the whole body, if that is known.
-    async fn join_chunks(
-        &mut self,
-        body: &mut Body,
-        read_timeout: Duration,
-        total_bytes: Option<usize>,
-        limit: usize,
-    ) -> Result<Option<Bytes>> {
         let will_exceed_limit = total_bytes.is_some_and(|bytes| bytes > limit);
         let mut whole = Vec::new();
-        while let Some(chunk) = self.next_chunk(body, read_timeout).await? {
+        while let Some(chunk) = self.next_chunk(&mut body, read_timeout).await? {
             let received = whole.len() + chunk.len();
             if will_exceed_limit || received > limit {
                 return Ok(None);
@@ -378,17 +358,6 @@ impl<'a> BodyMemory<'a> {
         capacity.max(received)
     }
 
-    /// Reads a body to its end, only to see whether that fails.
-    async fn read_and_discard(&mut self, mut body: Body) -> Result {
-        let read_timeout = self.app.settings().limits.read_timeout.0;
-        loop {
-            let chunk = self.next_chunk(&mut body, read_timeout).await?;
-            if chunk.is_none() {
-                return Ok(());
-            }
-        }
-    }
-
     /// Makes a body keep this memory reserved until the body is dropped.
     pub(super) fn attach_to(self, body: Bytes) -> Bytes {
         Bytes::from_owner(Reserved { body, _reservation: self.reservation })
@@ -425,7 +394,11 @@ impl Pace {
     /// Waits for the end of the current period, and returns the number of bytes that arrived in it. If this
     /// future is dropped, the next call continues the same period.
     async fn finish_period(&mut self) -> usize {
-        let timer = self.timer.get_or_insert_with(start_ticking);
+        let timer = self.timer.get_or_insert_with(|| {
+            let mut timer = interval_at(Instant::now() + TICK, TICK);
+            timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            timer
+        });
         while self.ticks < TICKS_PER_PERIOD {
             timer.tick().await;
             self.ticks += 1;
@@ -433,12 +406,6 @@ impl Pace {
         self.ticks = 0;
         std::mem::take(&mut self.bytes)
     }
-}
-
-fn start_ticking() -> Interval {
-    let mut timer = interval_at(Instant::now() + TICK, TICK);
-    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    timer
 }
 
 /// Checks a small compressed body for damage, by decompressing it once. Returns the body, still compressed.
@@ -465,7 +432,10 @@ pub(super) async fn verify_compression(
     // aren't encoded, so release that room.
     memory.charge_total(compressed.len());
     let mut check = BodyMemory::new(app, pipeline, client_address).decompressing(Some(decompressor));
-    check.read_and_discard(Body::from(compressed.clone())).await?;
+    let mut body = Body::from(compressed.clone());
+    let read_timeout = app.settings().limits.read_timeout.0;
+    // Read the body to its end, only to see whether that fails.
+    while check.next_chunk(&mut body, read_timeout).await?.is_some() {}
     Ok(memory.attach_to(compressed).into())
 }
 
@@ -509,14 +479,12 @@ async fn next_frame(body: &mut Body, read_timeout: Duration) -> Result<Option<Fr
     // Most frames are already available, and need no timer.
     let next = match body.frame().now_or_never() {
         Some(available) => available,
-        None => timeout(read_timeout, body.frame()).await.map_err(|_| timed_out(read_timeout))?,
+        None => timeout(read_timeout, body.frame()).await.map_err(|_| {
+            let detail = format!("no data has arrived for {} seconds", read_timeout.as_secs());
+            ApiError::new(StatusCode::REQUEST_TIMEOUT, detail)
+        })?,
     };
     next.transpose().map_err(|error| ApiError::bad_request(format!("the request was interrupted: {error}")))
-}
-
-fn timed_out(read_timeout: Duration) -> ApiError {
-    let detail = format!("no data has arrived for {} seconds", read_timeout.as_secs());
-    ApiError::new(StatusCode::REQUEST_TIMEOUT, detail)
 }
 
 /// Reserves memory for forwarding a request to the leader, which needs a connection and its buffers. Returns

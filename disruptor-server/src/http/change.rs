@@ -104,7 +104,11 @@ fn change_definition(
     // Clients see secrets masked as `***`. If `body` still has such a mask, the secret comes from `original`.
     let secrets_source = original.as_ref().map(|original| &original.definition);
     let definition = read_definition(app, access, body, secrets_source).map_err(ApiError::definition)?;
-    check_same_name(&definition, pipeline)?;
+    if definition.name != pipeline {
+        let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
+        let problem = Problem::new(text).at("/name").help("create a pipeline with the new name");
+        return Err(ApiError::definition(vec![problem]));
+    }
 
     if query.dry_run {
         let hosted = find(app, pipeline)?;
@@ -129,16 +133,6 @@ fn refuse_losses(losses: Vec<String>) -> Result {
     let problems = losses.into_iter().map(|loss| Problem::new(loss).code(Code::ForceNeeded)).collect();
     let failure = ApiError::problems(StatusCode::CONFLICT, problems).code(Code::ForceNeeded);
     Err(failure.help("add `force=true` to make the change anyway, or let any backlog drain first"))
-}
-
-/// Fails if the definition would rename the pipeline.
-fn check_same_name(definition: &Definition, pipeline: &str) -> Result {
-    if definition.name == pipeline {
-        return Ok(());
-    }
-    let text = format!("the pipeline's name is `{pipeline}`, and can't be changed");
-    let problem = Problem::new(text).at("/name").help("create a pipeline with the new name");
-    Err(ApiError::definition(vec![problem]))
 }
 
 /// Checks that the pipeline exists, and is still at `expected`, the revision that the client has edited.

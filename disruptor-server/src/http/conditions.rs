@@ -48,14 +48,6 @@ fn has_tag(list: &str, current: &[&str], comparison: Comparison) -> bool {
     })
 }
 
-/// Returns the response to a request whose `If-Match` doesn't have the current tag.
-fn precondition_failed(current: Option<&str>) -> Response {
-    let found = current.map_or("the response has no ETag".to_owned(), |tag| format!("the ETag is {tag}"));
-    let detail = format!("If-Match doesn't hold, because {found}");
-    let failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
-    failure.help("read again without the header").into_response()
-}
-
 impl Conditions {
     /// Returns `None` if the request isn't a conditional read.
     pub(super) fn of<B>(request: &Request<B>) -> Option<Box<Self>> {
@@ -82,7 +74,10 @@ impl Conditions {
         if let Some(required_tags) = &self.if_match
             && !has_tag(required_tags, &tags, Comparison::Strong)
         {
-            return precondition_failed(tag);
+            let found = tag.map_or("the response has no ETag".to_owned(), |tag| format!("the ETag is {tag}"));
+            let detail = format!("If-Match doesn't hold, because {found}");
+            let failure = ApiError::new(StatusCode::PRECONDITION_FAILED, detail);
+            return failure.help("read again without the header").into_response();
         }
         // The client's copy of a `Volatile` response may be stale, so `If-None-Match` matches it only with
         // `*`.

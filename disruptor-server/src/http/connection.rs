@@ -131,21 +131,15 @@ impl<R: AsyncRead> Metered<R> {
     /// buffer. Fails if the budget has no room for a long request head.
     fn account_for_read(&mut self, bytes: usize) -> io::Result<()> {
         // A read that reaches the limit suggests that more input is waiting, so larger reads would help.
-        let has_reached_limit = bytes == self.max_read_bytes();
-        if has_reached_limit {
-            self.allow_larger_reads();
+        if bytes == self.max_read_bytes() {
+            let buffer_bytes = self.buffer_memory.bytes().max(FIRST_BUFFER_BYTES);
+            // If the budget has no room, the connection continues with small reads.
+            let _ = self.buffer_memory.try_resize((4 * buffer_bytes).min(MAX_BUFFER_BYTES));
         }
         // `Take` limits the total of all reads. Setting its limit after each read makes it a limit per read.
         let next_limit = self.max_read_bytes() as u64;
         self.reader.get_mut().set_limit(next_limit);
         self.count_head(bytes)
-    }
-
-    /// Tries to reserve memory for a read buffer of four times the current size, up to the maximum.
-    fn allow_larger_reads(&mut self) {
-        let buffer_bytes = self.buffer_memory.bytes().max(FIRST_BUFFER_BYTES);
-        // If the budget has no room, the connection continues with small reads.
-        let _ = self.buffer_memory.try_resize((4 * buffer_bytes).min(MAX_BUFFER_BYTES));
     }
 
     /// Counts `bytes` that were just read towards the size of the request head, if one is still arriving.

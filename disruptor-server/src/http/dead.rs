@@ -144,7 +144,6 @@ fn read_lines(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes> {
 fn write_selected(letters: &DeadLetters, settlements: &Settlements, query: &DeadQuery) -> Result<BytesMut> {
     let mut listing = Listing {
         query,
-        includes_settled: query.done,
         settlements,
         remaining: query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS)),
         lines: BytesMut::new(),
@@ -161,7 +160,6 @@ fn write_selected(letters: &DeadLetters, settlements: &Settlements, query: &Dead
 /// The response to a query for dead letters, while it is written.
 struct Listing<'a> {
     query: &'a DeadQuery,
-    includes_settled: bool,
     settlements: &'a Settlements,
     /// How many more dead letters the response may have.
     remaining: u64,
@@ -221,10 +219,7 @@ impl Listing<'_> {
             letter.number < last
         })?;
         for number in wanted.into_iter().rev() {
-            let Some(has_room) = letters.get(number, |letter| self.add_if_wanted(letter))? else {
-                return Ok(false);
-            };
-            if !has_room {
+            if letters.get(number, |letter| self.add_if_wanted(letter))? != Some(true) {
                 return Ok(false);
             }
         }
@@ -232,14 +227,14 @@ impl Listing<'_> {
     }
 
     fn first_candidate(&self, from: Sequence) -> Option<Sequence> {
-        if self.includes_settled {
+        if self.query.done {
             return Some(from);
         }
         self.settlements.open_numbers().range(from..).next().copied()
     }
 
     fn last_candidate(&self, up_to: Sequence) -> Option<Sequence> {
-        if self.includes_settled {
+        if self.query.done {
             return Some(up_to);
         }
         self.settlements.open_numbers().range(..=up_to).next_back().copied()
@@ -251,7 +246,7 @@ impl Listing<'_> {
         {
             return false;
         }
-        self.includes_settled || self.settlements.find(letter).is_none()
+        self.query.done || self.settlements.find(letter).is_none()
     }
 
     /// Appends a dead letter if the query selects it. Returns whether the response has room for more.
@@ -287,28 +282,18 @@ impl RequestedLetter {
     fn find(hosted: &Hosted, number: Sequence) -> Result<Self> {
         let letters = dead_letters(hosted.pipeline.stream())?.ok_or_else(|| letter_not_found(number))?;
         let look_up = |settlements: &Settlements| {
-            letters.get(number, |letter| Self::new(&letters, number, letter, settlements))
+            letters.get(number, |letter| Self {
+                stage: letter.consumer.to_owned(),
+                scope: scope(letter),
+                event: EventId::of(letter),
+                settlement: settlements.find(letter),
+                open_scopes: settlements.open_scopes(EventId::of(letter)),
+                letters: letters.clone(),
+                number,
+            })
         };
         let look_up_result = hosted.settlements.with_current(&letters, look_up).map_err(unreadable)?;
-        let found: Option<Self> = look_up_result?;
-        found.ok_or_else(|| letter_not_found(number))
-    }
-
-    fn new(
-        letters: &DeadLetters,
-        number: Sequence,
-        letter: &DeadLetter<'_>,
-        settlements: &Settlements,
-    ) -> Self {
-        Self {
-            stage: letter.consumer.to_owned(),
-            scope: scope(letter),
-            event: EventId::of(letter),
-            settlement: settlements.find(letter),
-            open_scopes: settlements.open_scopes(EventId::of(letter)),
-            letters: letters.clone(),
-            number,
-        }
+        look_up_result?.ok_or_else(|| letter_not_found(number))
     }
 
     /// Publishes the event again under a new sequence, unless it has been resent already. `data` replaces its
@@ -316,7 +301,7 @@ impl RequestedLetter {
     fn resend(&self, hosted: &Hosted, data: &[u8]) -> Result<Published> {
         let stream = hosted.pipeline.stream();
         let correction = if data.is_empty() { None } else { Some(to_json_line(data)?) };
-        if let Some(sequence) = self.earlier_resend(stream, self.settlement) {
+        if let Some(sequence) = self.earlier_resend(stream) {
             correction.iter().try_for_each(|line| ensure_same_correction(stream, sequence, line))?;
             // The earlier request has saved its resend in a note, which may not be replicated yet.
             wait_for_replicated_notes(hosted)?;
@@ -373,35 +358,33 @@ impl RequestedLetter {
                 format!("dead letter {number} belongs to the stage `{}`, not to a group", self.stage);
             return Err(ApiError::conflict(detail).help("resend it instead"));
         };
-        if let Some(sequence) = self.earlier_resend_or_retry(stream, self.settlement) {
+        if let Some(sequence) = self.earlier_resend_or_retry(stream) {
             return Ok(duplicate_of(sequence));
         }
         self.check_reaches(hosted, &self.stage, None)?;
-        retry_in_group(stream, group, number)?;
+        let group =
+            find_group(stream, group).map_err(|it| it.help("create it, or dismiss the dead letter"))?;
+        group.retry(number).map_err(|error| match error {
+            GroupError::Invalid { reason } => ApiError::conflict(reason),
+            error => error.into(),
+        })?;
         let sequence = self.event.sequence;
         Ok(build!(Published { sequence, events: 1, duplicate: false }))
     }
 
-    /// If `settlement` says that the event was resent, returns the event's new sequence. Returns `None` if
+    /// If the event was resent, returns the event's new sequence. Returns `None` if
     /// there was no resend, or if the stream has lost the resent event.
-    fn earlier_resend(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
-        let Some(Settlement::Sent(sequence)) = settlement else { return None };
-        if self.is_retry(sequence) {
-            // The event was only retried within its consumer group. That must not prevent a resend, because
-            // the group may have dropped the retry, for example in a rewind.
-            return None;
-        }
-        if self.is_resend_lost(stream, sequence) { None } else { Some(sequence) }
+    fn earlier_resend(&self, stream: &Stream) -> Option<Sequence> {
+        // A retry within the event's consumer group must not prevent a resend, because the group may have
+        // dropped the retry, for example in a rewind.
+        self.earlier_resend_or_retry(stream).filter(|sequence| !self.is_retry(*sequence))
     }
 
-    /// Returns the sequence of the retry or resend that `settlement` records. Returns `None` if it records
+    /// Returns the sequence of the retry or resend that the letter records. Returns `None` if it records
     /// neither, or if the stream has lost the event that the resend published.
-    fn earlier_resend_or_retry(&self, stream: &Stream, settlement: Option<Settlement>) -> Option<Sequence> {
-        let Some(Settlement::Sent(sequence)) = settlement else { return None };
-        if self.is_retry(sequence) {
-            return Some(sequence);
-        }
-        if self.is_resend_lost(stream, sequence) { None } else { Some(sequence) }
+    fn earlier_resend_or_retry(&self, stream: &Stream) -> Option<Sequence> {
+        let Some(Settlement::Sent(sequence)) = self.settlement else { return None };
+        (self.is_retry(sequence) || !self.is_resend_lost(stream, sequence)).then_some(sequence)
     }
 
     /// Whether the event that was sent again at `sequence` was retried, as opposed to resent. A retry keeps
@@ -413,11 +396,8 @@ impl RequestedLetter {
     /// Whether a truncation or a failover has removed the event that a resend published at `sequence`.
     fn is_resend_lost(&self, stream: &Stream, sequence: Sequence) -> bool {
         match stream.consumer(Start::At(sequence)).try_next() {
-            Ok(Some(event)) => {
-                // After a loss, another event may have taken this sequence.
-                let is_the_resent_event = event.id().is_some_and(|id| self.is_id_of_resend(id));
-                !is_the_resent_event
-            }
+            // After a loss, another event may have taken this sequence.
+            Ok(Some(event)) => !event.id().is_some_and(|id| self.is_id_of_resend(id)),
             Ok(None) => true,
             // Retention has removed the event, or the read has failed. Neither counts as a loss.
             Err(_) => false,
@@ -543,16 +523,6 @@ pub(super) async fn retry(
     };
     blocking(settle).await??;
     Ok(json(&response))
-}
-
-/// Makes a group deliver the event of the dead letter with this number again.
-fn retry_in_group(stream: &Stream, group: &str, number: Sequence) -> Result {
-    let group = find_group(stream, group).map_err(|it| it.help("create it, or dismiss the dead letter"))?;
-    match group.retry(number) {
-        Ok(()) => Ok(()),
-        Err(GroupError::Invalid { reason }) => Err(ApiError::conflict(reason)),
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// Dismiss a dead letter

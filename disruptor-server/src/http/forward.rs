@@ -289,11 +289,15 @@ impl Leader {
         // This server doesn't lead, so a status that still names it as the leader counts as no leader.
         let other_leader = status.leader.filter(|node| node != cluster.node());
         let (Some(node), Some(url)) = (other_leader, status.url) else {
-            return Err(leaderless(pipeline, status.problem));
+            let reason = status.problem.map(|problem| format!(": {problem}")).unwrap_or_default();
+            return Err(ApiError::later(format!("no server leads the pipeline `{pipeline}` now{reason}")));
         };
         // Otherwise a request could loop between servers that disagree about the leader.
         if headers.contains_key(FORWARDED_FOR) && !headers.contains_key(MAY_FORWARD) {
-            return Err(misdirected(&cluster, &node, pipeline));
+            let here = cluster.node();
+            let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
+            let help = "retry; if this persists, give each server its own URL in `server.cluster.url`";
+            return Err(ApiError::later(detail).help(help));
         }
         let url = reachable_url(&cluster, &node, &url);
         Ok(Some(Self { cluster, pipeline: pipeline.to_owned(), node, url, is_any_holder: false }))
@@ -328,8 +332,16 @@ impl Leader {
     ) -> Result<Response> {
         let node = self.node.clone();
         let address = self.url_for(request.uri())?;
-        let connection = take_connection(&mut request);
-        let upgrade = take_upgrade(&mut request);
+        let connection = request.extensions_mut().remove::<Connection>();
+        if let Some(connection) = &connection
+            && is_waiting_pull(request.uri())
+        {
+            // Ending the request closes the connection to the leader, which cancels the pull there. So no
+            // events are leased to a worker that has gone.
+            connection.end_when_closed();
+        }
+        let upgrade =
+            request.extensions_mut().remove::<OnUpgrade>().filter(|_| request.method() == Method::GET);
         self.readdress(app, client_address, &mut request, address, upgrade.is_some())?;
 
         let pool = app
@@ -339,8 +351,7 @@ impl Leader {
         let pending_response = pool.request(request);
         let leader = Arc::new(self);
         let mut give_up: GiveUpSignal = Box::pin(Arc::clone(&leader).wait_to_give_up(Arc::clone(app)));
-        let outcome = wait_for_response(pending_response, &node, &mut give_up).await;
-        let response = match outcome {
+        let response = match wait_for_response(pending_response, &node, &mut give_up).await {
             Ok(response) => response,
             // The leader may have crashed. Delay the error briefly, so that a retry can find a new leader.
             Err(failure) => return Err(leader.wait_for_successor(failure).await),
@@ -423,7 +434,9 @@ impl Leader {
                 break reason;
             }
         };
-        self.wait_for_last_responses().await;
+        // A leader that has merely stepped down can still respond, but one that is gone can't. So stop early
+        // if this server has lost its Raft connection to the leader.
+        poll_until(DRAIN_TIMEOUT, POLL_INTERVAL, || !self.cluster.raft.is_connected(&self.node)).await;
         reason
     }
 
@@ -441,31 +454,6 @@ impl Leader {
         }
         None
     }
-
-    /// Gives the leader up to `DRAIN_TIMEOUT` to respond to the requests that it has accepted.
-    async fn wait_for_last_responses(&self) {
-        // A leader that has merely stepped down can still respond, but one that is gone can't. So stop early
-        // if this server has lost its Raft connection to the leader.
-        poll_until(DRAIN_TIMEOUT, POLL_INTERVAL, || !self.cluster.raft.is_connected(&self.node)).await;
-    }
-}
-
-/// Takes the handle of the client's connection out of a request. If the request is a consumer group's pull
-/// that may wait for events, also arranges for the request to end when the client closes the connection.
-fn take_connection(request: &mut Request<Body>) -> Option<Connection> {
-    let connection = request.extensions_mut().remove::<Connection>()?;
-    if is_waiting_pull(request.uri()) {
-        // Ending the request closes the connection to the leader, which cancels the pull there. So no events
-        // are leased to a worker that has gone.
-        connection.end_when_closed();
-    }
-    Some(connection)
-}
-
-/// Takes the upgrade out of a request, and returns it if the request opens a WebSocket.
-fn take_upgrade(request: &mut Request<Body>) -> Option<OnUpgrade> {
-    let upgrade = request.extensions_mut().remove::<OnUpgrade>()?;
-    (request.method() == Method::GET).then_some(upgrade)
 }
 
 /// Waits for the head of the response from the leader `node`. Fails if `give_up` completes first.
@@ -531,10 +519,7 @@ async fn pass_back(response: Response<Incoming>, node: String, give_up: GiveUpSi
     } else {
         stream_back(body, node, give_up)
     };
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    *response.headers_mut() = headers;
-    Ok(response)
+    Ok((status, headers, body).into_response())
 }
 
 /// Passes on a leader's body of unknown length, such as the acks for NDJSON, chunk by chunk. As on the
@@ -564,12 +549,10 @@ pub(super) fn is_downgrade(app: &App, address: &Uri) -> bool {
 
 /// Returns the URL at which this server calls `node`, which advertises `url`.
 pub(super) fn reachable_url(cluster: &Cluster, node: &str, url: &str) -> String {
-    replace_wildcard_host(url, || gossip_ip_of(cluster, node))
-}
-
-fn gossip_ip_of(cluster: &Cluster, node: &str) -> Option<IpAddr> {
-    let members = cluster.membership.members();
-    members.iter().find(|member| member.name == node).map(|member| member.address.ip())
+    replace_wildcard_host(url, || {
+        let members = cluster.membership.members();
+        members.iter().find(|member| member.name == node).map(|member| member.address.ip())
+    })
 }
 
 /// Returns the URL at which others can reach a server. A wildcard host in `url` is replaced with the result
@@ -618,20 +601,6 @@ fn is_certificate_error(error: &(dyn Error + 'static)) -> bool {
         return is_certificate_error(wrapped);
     }
     error.source().is_some_and(is_certificate_error)
-}
-
-/// Returns the error for a pipeline that has no leader, with the replica's problem if it has one.
-fn leaderless(pipeline: &str, problem: Option<String>) -> ApiError {
-    let reason = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
-    ApiError::later(format!("no server leads the pipeline `{pipeline}` now{reason}"))
-}
-
-/// Returns the error for a request that was forwarded to this server, although `node` leads the pipeline.
-fn misdirected(cluster: &Cluster, node: &str, pipeline: &str) -> ApiError {
-    let here = cluster.node();
-    let detail = format!("the request was forwarded to `{here}`, but `{node}` leads `{pipeline}`");
-    let help = "retry; if this persists, give each server its own URL in `server.cluster.url`";
-    ApiError::later(detail).help(help)
 }
 
 /// Returns the error for a leader that this server can't connect to. The request wasn't sent, so the client

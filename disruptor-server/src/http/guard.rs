@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::header::{HOST, IF_MATCH, IF_NONE_MATCH};
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 
-use super::access::{Access, Reach, Rule, ServedBy};
+use super::access::{Access, Reach, ServedBy};
 use super::connection::Connection;
 use super::problem::{ApiError, Result};
 use super::target::is_events_route;
@@ -59,13 +59,25 @@ pub(super) fn check<B>(
     {
         let admitted_requests = admit(&settings, client, now, 1);
         if admitted_requests == 0 {
-            return Err(too_many_requests(&settings, client));
+            let detail = format!(
+                "more than {} requests a second came from {}",
+                settings.limits.requests_per_second, client.address
+            );
+            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, detail)
+                .help("batch several events into one request")
+                .retry(Duration::from_secs(1)));
         }
     }
     let method = request.method();
     let path = request.uri().path();
     let headers = request.headers();
-    check_single_host(headers)?;
+    // A proxy and this server could each use a different one of several `Host` headers (RFC 9112, section
+    // 3.2). A request without `Host` is accepted, because simple clients send none.
+    let hosts = headers.get_all(HOST).iter().count();
+    if hosts > 1 {
+        return Err(ApiError::bad_request(format!("the request has {hosts} `Host` headers")).help("send one"));
+    }
+
     // The dashboard's static files contain no data, so anyone may load them. The dashboard can then show the
     // user why its API requests are rejected.
     if !page::is_static_file(path) {
@@ -102,33 +114,19 @@ impl Probe {
     }
 }
 
-fn too_many_requests(policy: &Policy, client: &Client) -> ApiError {
-    let detail = format!(
-        "more than {} requests a second came from {}",
-        policy.limits.requests_per_second, client.address
-    );
-    ApiError::new(StatusCode::TOO_MANY_REQUESTS, detail)
-        .help("batch several events into one request")
-        .retry(Duration::from_secs(1))
-}
-
-/// Rejects several `Host` headers, because a proxy and this server could each use a different one (RFC 9112,
-/// section 3.2). A request without `Host` is accepted, because simple clients send none.
-fn check_single_host(headers: &HeaderMap) -> Result {
-    let hosts = headers.get_all(HOST).iter().count();
-    if hosts > 1 {
-        return Err(ApiError::bad_request(format!("the request has {hosts} `Host` headers")).help("send one"));
-    }
-    Ok(())
-}
-
 /// Rejects a request that changes something, if it has an `If-Match` or `If-None-Match` header that its route
 /// would ignore.
 fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Result {
     if method.is_safe() {
         return Ok(());
     }
-    let Some(unsupported) = unsupported_precondition(path, headers) else { return Ok(()) };
+    let unsupported = if headers.contains_key(IF_MATCH) && !is_events_route(path) {
+        IF_MATCH
+    } else if headers.contains_key(IF_NONE_MATCH) {
+        IF_NONE_MATCH
+    } else {
+        return Ok(());
+    };
     // Let an unknown route or method pass, so that it gets its own error, which takes precedence (RFC 9110,
     // section 13.2.1).
     if RULES.find(method, path).is_err() {
@@ -136,15 +134,6 @@ fn check_preconditions(method: &Method, path: &str, headers: &HeaderMap) -> Resu
     }
     let detail = format!("this route doesn't support the header `{unsupported}`");
     Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail).help("send it without the header"))
-}
-
-/// Returns a conditional header in `headers` that the route would ignore, if there is one. This is only for
-/// requests that change something.
-fn unsupported_precondition(path: &str, headers: &HeaderMap) -> Option<HeaderName> {
-    if headers.contains_key(IF_MATCH) && !is_events_route(path) {
-        return Some(IF_MATCH);
-    }
-    if headers.contains_key(IF_NONE_MATCH) { Some(IF_NONE_MATCH) } else { None }
 }
 
 /// Identifies the request's token or ticket, and stores its grant in `access`. Fails unless the grant has the
@@ -170,33 +159,17 @@ fn authorize(
     let pipeline = pipeline.as_deref();
     // A ticket for a service is valid for all its partitions.
     let whole = |name| if rule.reach == Reach::Service { app.pipelines.services().whole(name) } else { name };
-    match identify_for_route(policy, headers, rule.reach, method, pipeline.map(whole)) {
+    let whole_name = pipeline.map(whole);
+    let plain_purpose = whole_name.and_then(|name| plain_ticket_purpose(rule.reach, method, name));
+    let user_service = if rule.reach == Reach::Service { whole_name } else { None };
+    let tickets = Tickets { plain_purpose: plain_purpose.as_deref(), user_service };
+    match identify(policy, credential(headers), tickets) {
         Ok(grant) => access.grant = Some(grant),
         Err(_) if rule.reach == Reach::Public => {}
         Err(failure) => return Err(failure),
     }
     access.require(rule.role)?;
-    require_scope(app, access, rule.reach, pipeline)
-}
-
-/// Returns what the holder of a request's token or ticket may do. The route's `reach` decides which tickets
-/// are accepted.
-fn identify_for_route(
-    policy: &Policy,
-    headers: &HeaderMap,
-    reach: Reach,
-    method: &Method,
-    pipeline: Option<&str>,
-) -> Result<Arc<Token>> {
-    let plain_purpose = pipeline.and_then(|name| plain_ticket_purpose(reach, method, name));
-    let user_service = if reach == Reach::Service { pipeline } else { None };
-    let tickets = Tickets { plain_purpose: plain_purpose.as_deref(), user_service };
-    identify(policy, credential(headers), tickets)
-}
-
-/// Fails unless the token covers what a route concerns: the pipeline in its path, or else the whole server.
-fn require_scope(app: &App, access: &Access, reach: Reach, pipeline: Option<&str>) -> Result {
-    match (reach, pipeline) {
+    match (rule.reach, pipeline) {
         // These routes need no scope, or their handlers apply it.
         (Reach::Public | Reach::Filtered, _) => Ok(()),
         (Reach::Pipeline | Reach::PipelineOrTicket | Reach::Service, Some(name)) => {
@@ -237,22 +210,16 @@ fn revocation(
     let pipeline = pipeline?.into_owned();
     // A call ends by itself, and closing its connection would only hide its outcome.
     let expiry = grant.expiry.filter(|_| method.is_safe());
-    let loss_of_role = loss_of_role(app, grant, role_to_keep(access, rule), pipeline);
+    // A WebSocket to a service needs `Read` to open, but `Write` to make calls. So the token must keep its
+    // current role, but no more than `Write`.
+    let role =
+        if rule.served_by == ServedBy::Connection { access.role().min(Role::Write) } else { rule.role };
+    let loss_of_role = loss_of_role(app, grant, role, pipeline);
     Some(async move {
         let Some(expiry) = expiry else { return loss_of_role.await };
         let time_left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
         let _ = tokio::time::timeout(time_left, loss_of_role).await;
     })
-}
-
-/// Returns the role that a request's token must keep for as long as the request lasts.
-fn role_to_keep(access: &Access, rule: Rule) -> Role {
-    if rule.served_by == ServedBy::Connection {
-        // A WebSocket to a service needs `Read` to open, but `Write` to make calls. So the token must keep
-        // its current role, but no more than `Write`.
-        return access.role().min(Role::Write);
-    }
-    rule.role
 }
 
 /// Returns a future that completes when a token no longer has this role for a pipeline.

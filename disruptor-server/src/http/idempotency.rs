@@ -21,12 +21,6 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>> {
     if keys.any(|other| other != key) {
         return Err(ApiError::invalid_parameter("the request has several Idempotency-Keys").help("send one"));
     }
-    check_key(key).map(Some)
-}
-
-/// Returns the key in the value of an `Idempotency-Key` header, without any quotes around it. Fails if the
-/// key is empty or too long, has anything but visible ASCII characters, or has a reserved prefix.
-fn check_key(key: &str) -> Result<&str> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
     // forms. An empty pair of quotes isn't stripped, so it counts as a key of two characters.
     let between_quotes = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
@@ -45,5 +39,5 @@ fn check_key(key: &str) -> Result<&str> {
         let detail = format!("an Idempotency-Key can't begin with `{reserved}`");
         return Err(ApiError::invalid_parameter(detail).help("add a prefix of your own"));
     }
-    Ok(key)
+    Ok(Some(key))
 }

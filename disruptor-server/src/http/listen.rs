@@ -108,12 +108,12 @@ fn serve_or_refuse(
     refusals: &mut JoinSet<()>,
 ) {
     let max_sockets = app.pipelines.max_connections();
-    remove_finished(refusals);
+    while refusals.try_join_next().is_some() {}
     // A refused connection should stay open briefly, so that the client gets the response. But if no file
     // descriptor can be spared for that, the connection is closed at once.
     let has_spare_socket = connections.len() + refusals.len() < max_sockets.saturating_add(SPARE_REFUSALS);
     match admit_connection(app, peer, connections.len(), max_sockets) {
-        Ok(Admitted { acceptor, memory }) => {
+        Ok((acceptor, memory)) => {
             let served = connect(stream, peer, acceptor, Arc::clone(app), router.clone());
             // The memory stays reserved until the connection has closed.
             connections.spawn(served.map(move |()| drop(memory)));
@@ -125,19 +125,14 @@ fn serve_or_refuse(
     }
 }
 
-fn remove_finished(tasks: &mut JoinSet<()>) {
-    while tasks.try_join_next().is_some() {}
-}
-
-/// What a connection needs to be served.
-struct Admitted {
-    acceptor: Acceptor,
-    memory: Reservation,
-}
-
 /// Reserves the memory for a new connection. Fails if there is no memory, or if too many connections are
 /// `open` already. `max_sockets` is how many connections the OS's limit of open files allows.
-fn admit_connection(app: &Shared, peer: SocketAddr, open: usize, max_sockets: usize) -> Result<Admitted> {
+fn admit_connection(
+    app: &Shared,
+    peer: SocketAddr,
+    open: usize,
+    max_sockets: usize,
+) -> Result<(Acceptor, Reservation)> {
     let configured_limit = app.settings().limits.connections;
     if open >= configured_limit.min(max_sockets) {
         // Relaxed: the counter guards no other data.
@@ -153,7 +148,7 @@ fn admit_connection(app: &Shared, peer: SocketAddr, open: usize, max_sockets: us
     let Some(memory) = app.memory.client(peer.ip()).try_reserve(Use::Connections, bytes) else {
         return Err(body::refuse_for_memory(app, "the server has no memory for another connection now"));
     };
-    Ok(Admitted { acceptor, memory })
+    Ok((acceptor, memory))
 }
 
 /// Returns the HTTP response that explains why a connection is refused.

@@ -44,7 +44,12 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
         app.cluster.as_ref().is_some_and(|cluster| cluster.list.may_await_replica(name));
     // The pipeline exists, but has failed to open.
     if let Some(mut problems) = app.pipelines.failure(name) {
-        add_problem_of_replica(app, name, &mut problems);
+        let status = app.cluster.as_ref().and_then(|cluster| cluster.replicas.status(name));
+        if let Some(cause) = status.and_then(|status| status.problem)
+            && !problems.iter().any(|problem| cause.contains(&problem.text))
+        {
+            problems.push(Problem::new(cause));
+        }
         return ApiError::problems(StatusCode::SERVICE_UNAVAILABLE, problems);
     }
     let Some(cluster) = &app.cluster else { return no_such_pipeline(name) };
@@ -63,16 +68,6 @@ fn explain_absence(app: &App, name: &str) -> ApiError {
         ));
     }
     no_such_pipeline(name)
-}
-
-/// Adds the problem that this server's replica of the pipeline reports, unless `problems` already has it.
-fn add_problem_of_replica(app: &App, name: &str, problems: &mut Vec<Problem>) {
-    let status = app.cluster.as_ref().and_then(|cluster| cluster.replicas.status(name));
-    let Some(cause) = status.and_then(|status| status.problem) else { return };
-    let is_known = problems.iter().any(|problem| cause.contains(&problem.text));
-    if !is_known {
-        problems.push(Problem::new(cause));
-    }
 }
 
 fn no_such_pipeline(name: &str) -> ApiError {

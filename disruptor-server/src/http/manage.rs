@@ -36,11 +36,6 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 const REVISION_HEX_DIGITS: usize = 16;
 
-fn details(app: &App, hosted: &Hosted) -> Result<PipelineDetails> {
-    let first = hosted.pipeline.stream().first_sequence()?;
-    Ok(details_from(app, hosted, first))
-}
-
 /// Describes a pipeline that the request has created, changed or restored. This never fails, because the
 /// client would take an error to mean that nothing has changed.
 pub(super) fn details_after_change(app: &App, hosted: &Hosted) -> PipelineDetails {
@@ -251,7 +246,7 @@ pub(super) async fn get(
     let hosted = find(&app, &pipeline)?;
     // Events that a service writes are synced with a delay. Sync them now, so that the response counts them.
     hosted.flush().await;
-    let mut details = details(&app, &hosted)?;
+    let mut details = details_from(&app, &hosted, hosted.pipeline.stream().first_sequence()?);
     // Only an admin edits definitions, and so needs their URLs.
     if access.role() != Role::Admin {
         disruptor_api::mask_urls(&mut details.definition);

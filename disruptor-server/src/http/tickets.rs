@@ -66,7 +66,12 @@ pub(super) async fn create_ticket(
             ApiError::bad_request("this route takes no body").help("set the lifetime with `?ttl=SECONDS`")
         );
     }
-    let ttl_seconds = checked_ttl_seconds(&query)?;
+    let ttl_seconds = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
+    if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
+        let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
+        return Err(ApiError::invalid_parameter(detail));
+    }
+
     let grant = match &query.subject {
         Some(subject) => Some(checked_issuer(access, subject)?),
         // This is `None` if the server has no tokens.
@@ -83,16 +88,6 @@ pub(super) async fn create_ticket(
     let expires = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry)).to_string();
     let response = json(&build!(Ticket { ticket, expires }));
     Ok(([(CACHE_CONTROL, "no-store")], response).into_response())
-}
-
-/// Returns the lifetime that the query asks for, or the default. Fails if it is out of range.
-fn checked_ttl_seconds(query: &TicketQuery) -> Result<u64> {
-    let ttl_seconds = query.ttl.map_or(DEFAULT_TTL_SECONDS, |ttl| ttl.0);
-    if !(1..=MAX_TTL_SECONDS).contains(&ttl_seconds) {
-        let detail = format!("`ttl` must be from 1 to {MAX_TTL_SECONDS} seconds");
-        return Err(ApiError::invalid_parameter(detail));
-    }
-    Ok(ttl_seconds)
 }
 
 /// Checks that the pipeline is open. If the ticket is for an end user (`query.subject`), the pipeline must

@@ -60,7 +60,13 @@ pub(super) async fn overview(
 /// Returns the overview that the caller may see.
 async fn evaluate(app: &Shared, access: &Access, overrides: AlertOverrides) -> Result<Overview> {
     let shared = Arc::clone(app);
-    let gathering = blocking(move || gather(&shared, &overrides));
+    let gathering = blocking(move || {
+        let mut overview = shared.observer.evaluate(&overrides);
+        if let Some(cluster) = &shared.cluster {
+            cluster.add_leaders_alerts(&mut overview.alerts, &overrides);
+        }
+        overview
+    });
     // Both wait for a leader that doesn't respond, so they run at the same time.
     let (gathered, forwarding_alerts) = tokio::join!(gathering, unreachable_leaders(app));
     let mut all = gathered?;
@@ -70,33 +76,19 @@ async fn evaluate(app: &Shared, access: &Access, overrides: AlertOverrides) -> R
         all.alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         all.status = HealthStatus::of(&all.alerts);
     }
+    // A scoped token sees only its pipelines and their alerts, and nothing about the server itself.
     if access.is_scoped() {
-        return Ok(limit_to_scope(all, app, access));
+        all.pipelines.retain(|pipeline| access.allows(app, &pipeline.name));
+        all.alerts.retain(|alert| alert.pipeline.as_ref().is_some_and(|name| access.allows(app, name)));
+        // Only the listed fields are copied, so a field that is added later stays hidden.
+        return Ok(disruptor_api::build!(Overview {
+            status: HealthStatus::of(&all.alerts),
+            alerts: all.alerts,
+            pipelines: all.pipelines,
+        }));
     }
     all.memory = Some(crate::memory::status(&app.memory));
     Ok(all)
-}
-
-/// Returns this server's overview, with the alerts of the pipelines that other servers lead appended.
-fn gather(app: &Shared, overrides: &AlertOverrides) -> Overview {
-    let mut overview = app.observer.evaluate(overrides);
-    if let Some(cluster) = &app.cluster {
-        cluster.add_leaders_alerts(&mut overview.alerts, overrides);
-    }
-    overview
-}
-
-/// A scoped token, which is limited to certain pipelines, sees only those pipelines and their alerts, and
-/// nothing about the server itself.
-fn limit_to_scope(mut all: Overview, app: &Shared, access: &Access) -> Overview {
-    all.pipelines.retain(|pipeline| access.allows(app, &pipeline.name));
-    all.alerts.retain(|alert| alert.pipeline.as_ref().is_some_and(|name| access.allows(app, name)));
-    // Only the listed fields are copied, so a field that is added later stays hidden.
-    disruptor_api::build!(Overview {
-        status: HealthStatus::of(&all.alerts),
-        alerts: all.alerts,
-        pipelines: all.pipelines,
-    })
 }
 
 /// Which part of a history to return.

@@ -9,7 +9,7 @@ use disruptor_engine::config::{ConfigError, Problem};
 use disruptor_engine::health::Reading;
 use disruptor_engine::supervise::Counts;
 use disruptor_engine::{AgentState, AgentStatus, Control, ControlError, Engine, MessageType};
-use disruptor_runtime::{Monitor, StageRow, StageSnapshot, StateSnapshot};
+use disruptor_runtime::{Monitor, StageSnapshot, StateSnapshot};
 
 use super::source::{Sample, Source, StageSample};
 use crate::status::{Facts, Origin};
@@ -175,7 +175,11 @@ impl Source for Monitor {
         let mut sample =
             Sample::new(Facts { name: name.to_owned(), events, problem, is_stopped, origin }.into_status());
         for stage in &snapshot.stages {
-            let after = upstream_names(topology_rows, &stage.stage);
+            // Find the stage's row by name rather than by index. The snapshot and the topology are read
+            // separately, and a pipeline that was built at run time may have changed in between.
+            let upstream_indexes =
+                topology_rows.iter().filter(|row| row.name == stage.stage).flat_map(|row| row.after);
+            let after: Vec<_> = upstream_indexes.map(|index| topology_rows[*index].name.to_owned()).collect();
             let reading = stage_reading(stage, &after, &snapshot.stages);
             let failure = snapshot.failure.as_ref().filter(|failure| failure.stage == stage.stage);
             sample.status.stages.push(build!(StageStatus {
@@ -193,14 +197,6 @@ impl Source for Monitor {
     fn directory(&self) -> Option<PathBuf> {
         None
     }
-}
-
-/// Returns the names of the stages that `stage` waits for, according to the rows of a topology.
-fn upstream_names(rows: &[StageRow], stage: &str) -> Vec<String> {
-    // Find the stage's row by name rather than by index. The caller reads the snapshot and the topology
-    // separately, and a pipeline that was built at run time may have changed in between.
-    let upstream_indexes = rows.iter().filter(|row| row.name == stage).flat_map(|row| row.after);
-    upstream_indexes.map(|index| rows[*index].name.to_owned()).collect()
 }
 
 /// Returns the figures from which a stage's health is judged. `after` names the stages that `stage` waits

@@ -24,8 +24,6 @@ mod source;
 mod unerased;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Instant, SystemTime};
@@ -39,7 +37,6 @@ use disruptor_engine::system::LimitUse;
 use disruptor_runtime::Monitor;
 
 use crate::cluster::Cluster;
-use crate::letters::OpenLetters;
 use crate::pipelines::Pipelines;
 use crate::services::outputs_name;
 use crate::status::closed_status;
@@ -77,24 +74,6 @@ pub(crate) struct Observer {
     /// The last measurement of how close the process is to the limits of the OS.
     limits: Mutex<Vec<LimitUse>>,
     has_failed_reload: Mutex<bool>,
-}
-
-/// The part of [`Observed`] about dead letters, by pipeline.
-#[derive(Default)]
-struct ObservedLetters {
-    open: BTreeMap<String, OpenLetters>,
-    unreadable: BTreeMap<String, String>,
-}
-
-/// The part of [`Observed`] that the cluster knows. It is empty on a single server.
-#[derive(Default)]
-struct ObservedCluster {
-    standbys: BTreeSet<String>,
-    lost: Vec<String>,
-    warnings: Vec<(Option<String>, String)>,
-    moved_aside: Vec<(String, PathBuf)>,
-    down: Vec<(String, SystemTime)>,
-    problem: Option<String>,
 }
 
 impl Observer {
@@ -210,52 +189,41 @@ impl Observer {
         let samples = self.samples(&outages, |_| true);
         let space = disk::space(self.pipelines.directory());
         let limits = lock(&self.limits).clone();
-        let letters = self.observe_letters();
-        let mut cluster = self.cluster.as_deref().map(observe_cluster).unwrap_or_default();
-        let mut configuration = self.pipelines.configuration_problems();
+        let mut observed = Observed { samples, outages, space, limits, ..Observed::default() };
+        self.observe_letters(&mut observed);
+        if let Some(cluster) = &self.cluster {
+            observe_cluster(cluster, &mut observed);
+        }
+        observed.configuration = self.pipelines.configuration_problems();
         for hosted in self.pipelines.list() {
             let (name, stream) = (&hosted.pipeline.spec().name, hosted.pipeline.stream());
             if self.cluster.is_some() {
                 let parts = unerased::parts_moved_aside(stream);
-                cluster.moved_aside.extend(parts.into_iter().map(|path| (name.clone(), path)));
+                observed.moved_aside.extend(parts.into_iter().map(|path| (name.clone(), path)));
             }
             // Open letters have an alert of their own.
-            if !letters.open.contains_key(name) {
-                configuration
+            if !observed.letters.contains_key(name) {
+                observed
+                    .configuration
                     .extend(unerased::expired_letters(stream).map(|problem| (name.clone(), problem)));
             }
         }
         // This updates `self.scrubs` with the damage that streams and replicas have found, so it must come
         // before `scrubs.records()` below.
         self.collect_damage();
-        Observed {
-            samples,
-            outages,
-            letters: letters.open,
-            unreadable_letters: letters.unreadable,
-            space,
-            limits,
-            shortages: self.memory.usage().shortages,
-            configuration,
-            has_failed_reload: *lock(&self.has_failed_reload),
-            standbys: cluster.standbys,
-            lost: cluster.lost,
-            warnings: cluster.warnings,
-            moved_aside: cluster.moved_aside,
-            down: cluster.down,
-            cluster_problem: cluster.problem,
-            scrubs: self.scrubs.records(),
-        }
+        observed.shortages = self.memory.usage().shortages;
+        observed.has_failed_reload = *lock(&self.has_failed_reload);
+        observed.scrubs = self.scrubs.records();
+        observed
     }
 
-    /// Returns a summary of each pipeline's open dead letters, or the error from reading them.
-    fn observe_letters(&self) -> ObservedLetters {
-        let mut observed = ObservedLetters::default();
+    /// Adds a summary of each pipeline's open dead letters, or the error from reading them.
+    fn observe_letters(&self, observed: &mut Observed) {
         for hosted in self.pipelines.list() {
             let name = hosted.pipeline.spec().name.clone();
             match hosted.settlements.open_letters() {
                 Ok(Some(letters)) => {
-                    observed.open.insert(name, letters);
+                    observed.letters.insert(name, letters);
                 }
                 Ok(None) => {}
                 Err(error) => {
@@ -263,12 +231,11 @@ impl Observer {
                     // this same pipeline is still hosted.
                     let is_hosted = self.pipelines.get(&name).is_some_and(|now| Arc::ptr_eq(&now, &hosted));
                     if is_hosted {
-                        observed.unreadable.insert(name, error.to_string());
+                        observed.unreadable_letters.insert(name, error.to_string());
                     }
                 }
             }
         }
-        observed
     }
 
     /// Combines an observation and its alerts with the last measurement of the disk.
@@ -308,19 +275,17 @@ impl Observer {
     }
 }
 
-/// Returns the cluster's problems, and the `standbys`: the pipelines that this server doesn't lead.
-fn observe_cluster(cluster: &Cluster) -> ObservedCluster {
+/// Adds the cluster's problems, and the `standbys`: the pipelines that this server doesn't lead.
+fn observe_cluster(cluster: &Cluster, observed: &mut Observed) {
     let members = cluster.membership.members();
     let down = members.iter().filter(|member| member.state == membership::State::Down);
     let membership_problem = || cluster.membership.problem().map(|error| error.to_string());
-    let mut observed = ObservedCluster {
-        down: down.map(|member| (member.name.clone(), member.since)).collect(),
-        problem: cluster.problem().or_else(membership_problem),
-        warnings: cluster.warnings().into_iter().map(|text| (None, text)).collect(),
-        moved_aside: cluster.moved_aside(),
-        standbys: BTreeSet::new(),
-        lost: cluster.elsewhere.names().into_iter().filter(|name| cluster.elsewhere.is_lost(name)).collect(),
-    };
+    observed.down = down.map(|member| (member.name.clone(), member.since)).collect();
+    observed.cluster_problem = cluster.problem().or_else(membership_problem);
+    observed.warnings = cluster.warnings().into_iter().map(|text| (None, text)).collect();
+    observed.moved_aside = cluster.moved_aside();
+    observed.lost =
+        cluster.elsewhere.names().into_iter().filter(|name| cluster.elsewhere.is_lost(name)).collect();
     for (name, status) in cluster.replicas.statuses() {
         if let Some(text) = cluster.replicas.details(&name).and_then(|details| details.warning) {
             observed.warnings.push((Some(name.clone()), text));
@@ -333,5 +298,4 @@ fn observe_cluster(cluster: &Cluster) -> ObservedCluster {
             observed.standbys.insert(name);
         }
     }
-    observed
 }

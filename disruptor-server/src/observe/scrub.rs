@@ -13,10 +13,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use disruptor_api::{ScrubStatus, build};
 use disruptor_cluster::replication::Details;
-use disruptor_engine::{Error, Scrub, Scrubbed};
+use disruptor_engine::{Error, Scrub};
 
 use super::{CLUSTER, Observer};
-use crate::cluster::{Cluster, Comparison, Verdict};
+use crate::cluster::{Comparison, Verdict};
 use crate::settings::ScrubOptions;
 use crate::util::{lock, log};
 
@@ -100,7 +100,12 @@ impl ScrubState {
     fn add_found(&mut self, name: &str, found: Found) {
         let replica = found.replica.unwrap_or_default();
         let damage = found.damage.or(replica.damage).or(self.other_damage.clone());
-        self.set_damage(name, damage);
+        if damage != self.damage
+            && let Some(damage) = &damage
+        {
+            log(format_args!("{}: {damage}", subject(name)));
+        }
+        self.damage = damage;
         for repair in found.repairs {
             log(format_args!("{}: {repair}", subject(name)));
             self.add_repairs(1, repair);
@@ -108,24 +113,13 @@ impl ScrubState {
         self.add_replica_repairs(name, replica.repairs, replica.last_repair);
     }
 
-    /// Replaces the damage that is shown, and logs it if it is new.
-    fn set_damage(&mut self, name: &str, damage: Option<String>) {
-        if damage != self.damage
-            && let Some(damage) = &damage
-        {
-            log(format_args!("{}: {damage}", subject(name)));
-        }
-        self.damage = damage;
-    }
-
     /// Records the repairs that a replica has made since its last report. `total` is the replica's own count,
     /// and `last` describes its latest repair.
     fn add_replica_repairs(&mut self, name: &str, total: u64, last: Option<String>) {
-        let earlier_total = self.replica_repairs;
-        self.replica_repairs = total;
         // The replica's count begins again at 0 with each change of the pipeline's definition. So a lower
         // total means that all its repairs are new.
-        let added = if total < earlier_total { total } else { total - earlier_total };
+        let added = total.checked_sub(self.replica_repairs).unwrap_or(total);
+        self.replica_repairs = total;
         if added > 0
             && let Some(repair) = last
         {
@@ -143,7 +137,14 @@ impl ScrubState {
         if !matches!(other_files, OtherFiles::Unreadable(_)) {
             self.failed_passes = 0;
         }
-        self.add_comparison(pass.difference, pass.uncompared_events);
+        // An earlier difference is cleared only if this pass has compared all events, because an uncompared
+        // event could still differ.
+        self.uncompared_events = pass.uncompared_events;
+        if pass.difference.is_some() {
+            self.difference = pass.difference;
+        } else if pass.uncompared_events == 0 {
+            self.difference = None;
+        }
         let is_incomplete = matches!(other_files, OtherFiles::Unchecked | OtherFiles::Unreadable(_));
         // `Damaged` needs no case here, because `is_due` is always true for a damaged pipeline.
         if self.difference.is_some() || is_incomplete {
@@ -163,27 +164,10 @@ impl ScrubState {
         }
     }
 
-    /// Records what a pass has found by comparing the events with another replica. An earlier difference is
-    /// cleared only if this pass has compared all events, because an uncompared event could still differ.
-    fn add_comparison(&mut self, difference: Option<String>, uncompared_events: u64) {
-        self.uncompared_events = uncompared_events;
-        if difference.is_some() {
-            self.difference = difference;
-        } else if uncompared_events == 0 {
-            self.difference = None;
-        }
-    }
-
     /// Whether it is time for another pass, if passes are normally `interval` apart.
     fn is_due(&self, interval: Duration) -> bool {
         // A damaged pipeline is read again at once, so that a repaired one soon stops being shown as damaged.
-        if self.damage.is_some() {
-            return true;
-        }
-        match self.interval_start {
-            Some(start) => start.elapsed() >= interval,
-            None => true,
-        }
+        self.damage.is_some() || self.interval_start.is_none_or(|start| start.elapsed() >= interval)
     }
 
     pub(super) fn status(&self) -> ScrubStatus {
@@ -282,25 +266,23 @@ fn pause(stopped: &Receiver<()>, time: Duration) -> Result<(), Stopped> {
     if stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout) { Ok(()) } else { Err(Stopped) }
 }
 
-/// Adds the repairs that the cluster has made, and each replica's details, to the pipelines' entries in
-/// `found`.
-fn add_reports_of_cluster(found: &mut BTreeMap<String, Found>, cluster: &Cluster) {
-    for (name, entry) in found.iter_mut() {
-        entry.repairs.extend(cluster.outputs.take_repairs(name));
-    }
-    for name in cluster.replicas.statuses().into_keys() {
-        let details = cluster.replicas.details(&name);
-        found.entry(name).or_default().replica = details;
-    }
-    if let Some(details) = cluster.raft.list_details() {
-        found.insert(CLUSTER.to_owned(), Found { replica: Some(details), ..Found::default() });
-    }
-}
-
 impl Observer {
     /// Collects what the streams and replicas have found and repaired. This doesn't wait for the disk.
     pub(super) fn collect_damage(&self) {
-        let found = self.ask_streams_and_replicas();
+        // A stream reports each repair only once, so they must be recorded here.
+        let mut found = self.ask_streams();
+        if let Some(cluster) = &self.cluster {
+            for (name, entry) in &mut found {
+                entry.repairs.extend(cluster.outputs.take_repairs(name));
+            }
+            for name in cluster.replicas.statuses().into_keys() {
+                let details = cluster.replicas.details(&name);
+                found.entry(name).or_default().replica = details;
+            }
+            if let Some(details) = cluster.raft.list_details() {
+                found.insert(CLUSTER.to_owned(), Found { replica: Some(details), ..Found::default() });
+            }
+        }
         let mut records = lock(&self.scrubs.records);
         // Drop the records of pipelines that are gone. A replicated pipeline keeps its record as long as the
         // cluster has it, because it is missing from `found` for a moment while it is reopened.
@@ -311,16 +293,6 @@ impl Observer {
         for (name, entry) in found {
             records.entry(name.clone()).or_default().add_found(&name, entry);
         }
-    }
-
-    /// Returns the damage and the repairs of each pipeline, open or not, and of the stream that stores the
-    /// cluster's list of pipelines. A stream reports each repair only once, so the caller must record them.
-    fn ask_streams_and_replicas(&self) -> BTreeMap<String, Found> {
-        let mut found = self.ask_streams();
-        if let Some(cluster) = &self.cluster {
-            add_reports_of_cluster(&mut found, cluster);
-        }
-        found
     }
 
     /// Returns the damage and the new repairs of each pipeline's stream.
@@ -334,10 +306,7 @@ impl Observer {
             let stream = hosted.pipeline.stream();
             // The stream keeps some files in two copies. Ignore damage that `may_be_torn`: a crash may have
             // left one copy half written, and the stream uses the other.
-            let damage = match stream.damage() {
-                Some(damage) if !damage.may_be_torn => Some(damage.message),
-                _ => None,
-            };
+            let damage = stream.damage().filter(|damage| !damage.may_be_torn).map(|damage| damage.message);
             let name = hosted.pipeline.spec().name.clone();
             found.insert(name, Found { damage, repairs: stream.take_repairs(), replica: None });
         }
@@ -419,26 +388,23 @@ impl Observer {
                 // A single server has no other replica to differ from.
                 None => Verdict::Same,
             };
-            self.record_scrub_step(name, &mut pass, &scrubbed, verdict);
+            match verdict {
+                Verdict::Same => {}
+                Verdict::Unknown => {
+                    pass.uncompared_events += scrubbed.events.end.abs_diff(scrubbed.events.start)
+                }
+                // Show the pass's first difference in the record now, and not only when the pass ends.
+                Verdict::Differs(text) => {
+                    let first = pass.difference.get_or_insert(text).clone();
+                    self.scrubs.update(name, |record| record.difference = Some(first));
+                }
+            }
+            self.scrubs.update(name, |record| record.read_bytes += scrubbed.bytes);
             let is_scrub_enabled = self.throttle(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)?;
             if !is_scrub_enabled {
                 return Ok(None);
             }
         }
-    }
-
-    /// Adds one step, and the verdict of its comparison, to the pass and to the pipeline's record.
-    fn record_scrub_step(&self, name: &str, pass: &mut Pass, scrubbed: &Scrubbed, verdict: Verdict) {
-        match verdict {
-            Verdict::Same => {}
-            Verdict::Unknown => pass.uncompared_events += scrubbed.events.end.abs_diff(scrubbed.events.start),
-            // Show the pass's first difference in the record now, and not only when the pass ends.
-            Verdict::Differs(text) => {
-                let first = pass.difference.get_or_insert(text).clone();
-                self.scrubs.update(name, |record| record.difference = Some(first));
-            }
-        }
-        self.scrubs.update(name, |record| record.read_bytes += scrubbed.bytes);
     }
 
     /// Throttles the scrub after it has read `bytes`, by sleeping as long as those bytes take at the

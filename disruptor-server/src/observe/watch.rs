@@ -115,35 +115,25 @@ struct Timetable {
     outage_interval: Duration,
 }
 
-impl Timetable {
-    /// Returns a timetable in which the first point and the alerts are due at once.
-    fn new() -> Self {
+impl Observer {
+    /// Runs the periodic jobs until the server stops.
+    fn watch_until_stopped(&self, stopped: &Receiver<()>) {
         let now = Instant::now();
-        Self {
+        let mut timetable = Timetable {
             recorded_at: now,
             saved_at: now,
             next_point: now,
             next_alerts: now,
             outage_interval: OUTAGE_INTERVAL,
-        }
-    }
-
-    /// Returns how long to sleep until the next job. Only a clustered server wakes to look for outages.
-    fn pause(&self, is_clustered: bool) -> Duration {
-        let until_due = self.next_point.min(self.next_alerts).saturating_duration_since(Instant::now());
-        if is_clustered { until_due.min(self.outage_interval) } else { until_due }
-    }
-}
-
-impl Observer {
-    /// Runs the periodic jobs until the server stops.
-    fn watch_until_stopped(&self, stopped: &Receiver<()>) {
-        let mut timetable = Timetable::new();
+        };
         loop {
             self.run_due_jobs(&mut timetable);
-            let pause = timetable.pause(self.cluster.is_some());
-            let must_stop = stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout);
-            if must_stop {
+            let until_due =
+                timetable.next_point.min(timetable.next_alerts).saturating_duration_since(Instant::now());
+            // Only a clustered server wakes to look for outages.
+            let pause =
+                if self.cluster.is_some() { until_due.min(timetable.outage_interval) } else { until_due };
+            if stopped.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
         }
@@ -153,29 +143,28 @@ impl Observer {
     fn run_due_jobs(&self, timetable: &mut Timetable) {
         let now = Instant::now();
         if now >= timetable.next_point {
-            self.record_and_measure(now, timetable);
+            self.record_history_point(now - timetable.recorded_at);
+            timetable.recorded_at = now;
+            timetable.next_point = Instant::now() + MetricsHistory::until_next_point(SystemTime::now());
+
+            self.measure_disk();
+            *lock(&self.limits) = LimitUse::measure();
+            self.replicate_old_settlements();
             self.update_alerts(timetable);
         } else if now >= timetable.next_alerts {
             self.update_alerts(timetable);
         } else {
-            self.check_for_outages(now, timetable);
+            // A replica's problem becomes an outage only after a grace period, which starts when a check
+            // first sees the problem. So checks must be frequent, although this result isn't needed.
+            self.outages();
+            // With many pipelines a check takes longer, so check less often to save processor time.
+            let interval = now.elapsed() * IDLE_RATIO;
+            timetable.outage_interval = interval.clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
         }
         if now - timetable.saved_at >= SAVE_INTERVAL {
             self.save_history();
             timetable.saved_at = now;
         }
-    }
-
-    /// Records the current metrics as a point in the history, and schedules the next point. Then runs the
-    /// other jobs that share this schedule.
-    fn record_and_measure(&self, now: Instant, timetable: &mut Timetable) {
-        self.record_history_point(now - timetable.recorded_at);
-        timetable.recorded_at = now;
-        timetable.next_point = Instant::now() + MetricsHistory::until_next_point(SystemTime::now());
-
-        self.measure_disk();
-        *lock(&self.limits) = LimitUse::measure();
-        self.replicate_old_settlements();
     }
 
     /// Adjusts the disk's reserve, evaluates the alerts, and schedules the next evaluation.
@@ -189,18 +178,6 @@ impl Observer {
     /// Evaluates the alerts only to store them for health probes and scrapes.
     fn refresh_last_alerts(&self) {
         self.evaluate(&AlertOverrides::default());
-    }
-
-    /// Checks for outages, and sets the time until the next check. `begun` is when this check began.
-    ///
-    /// A replica's problem becomes an outage only after a grace period. That period starts when a check first
-    /// sees the problem, so checks must be frequent.
-    fn check_for_outages(&self, begun: Instant, timetable: &mut Timetable) {
-        // This call starts the grace periods of new problems. Its result isn't needed.
-        self.outages();
-        // With many pipelines a check takes longer, so check less often to save processor time.
-        let interval = begun.elapsed() * IDLE_RATIO;
-        timetable.outage_interval = interval.clamp(OUTAGE_INTERVAL, 4 * OUTAGE_INTERVAL);
     }
 
     /// Adds a point to the history of each source. `elapsed` is the time since the previous point.
@@ -219,12 +196,16 @@ impl Observer {
     fn measure_disk(&self) {
         let now = Instant::now();
         let previous = self.reusable_disk_use(now);
-        let files = self.files_of_sources(&previous);
-        let idle_sources_measured_at = match previous.began {
-            // The idle sources keep their sizes, so keep the time at which those sizes were measured.
-            Some(began) => began.last_with_idle,
-            None => now,
-        };
+        // `files` holds no reference to a source, so a deleted pipeline can close while the disk is read.
+        let mut files = Vec::new();
+        for (name, source) in self.sources() {
+            let known_bytes = unchanged_bytes(&previous, &name, source.idle_since());
+            if let Some(directory) = source.directory() {
+                files.push(Files { source: name, directory, known_bytes });
+            }
+        }
+        // The idle sources keep their sizes, so keep the time at which those sizes were measured.
+        let idle_sources_measured_at = previous.began.map_or(now, |began| began.last_with_idle);
         let measured = DiskUse {
             space: disk::space(self.pipelines.directory()),
             bytes_by_source: files.into_iter().map(Files::measure).collect(),
@@ -239,22 +220,6 @@ impl Observer {
         let previous = lock(&self.disk).clone();
         let is_recent = previous.began.is_some_and(|began| now - began.last_with_idle < IDLE_DISK_INTERVAL);
         if is_recent { previous } else { DiskUse::default() }
-    }
-
-    /// Returns each source's directory, if it has one. If the source has stayed idle since the `previous`
-    /// measurement, the result also has the size from that measurement.
-    ///
-    /// The result holds no reference to a source. So a deleted pipeline can close even while the caller is
-    /// still reading the disk.
-    fn files_of_sources(&self, previous: &DiskUse) -> Vec<Files> {
-        let mut files = Vec::new();
-        for (name, source) in self.sources() {
-            let known_bytes = unchanged_bytes(previous, &name, source.idle_since());
-            if let Some(directory) = source.directory() {
-                files.push(Files { source: name, directory, known_bytes });
-            }
-        }
-        files
     }
 
     /// Saves the history, so that a restart doesn't lose it.

@@ -115,10 +115,7 @@ impl ClientSchemas {
 
 /// Returns a type's schema. A type without one gets `{}`, which accepts any JSON.
 fn schema_or_any(make_schema: Option<SchemaFn>, generator: &mut SchemaGenerator) -> Value {
-    match make_schema {
-        Some(make_schema) => make_schema(generator).to_value(),
-        None => json!({}),
-    }
+    make_schema.map_or_else(|| json!({}), |make_schema| make_schema(generator).to_value())
 }
 
 /// Adds the schemas of the types that the service reads from clients, and of those that it writes to them.
@@ -219,12 +216,9 @@ fn name_variants(schemas: &mut Map<String, Value>) {
 fn name_of_variant(enum_name: &str, variant: &Value) -> Option<String> {
     let fields = variant["properties"].as_object()?;
     let tag = fields.values().find_map(|field| field["const"].as_str());
-    let variant_name = match tag {
-        // The name is the constant in the tag field, as in `{"type": "Bid", ...}`.
-        Some(tag) => tag,
-        // The name is the only key, as in `{"Bid": {...}}`.
-        None => fields.keys().next().map_or("", String::as_str),
-    };
+    // The name is the constant in the tag field, as in `{"type": "Bid", ...}`, or else the only key,
+    // as in `{"Bid": {...}}`.
+    let variant_name = tag.or(fields.keys().next().map(String::as_str)).unwrap_or_default();
     let words = variant_name.split(|sign: char| !sign.is_ascii_alphanumeric());
     let mut name = enum_name.to_owned();
     for word in words.filter(|word| !word.is_empty()) {

@@ -171,7 +171,19 @@ impl ServiceHost {
         let mut streams = lock(&self.streams);
         if is_log {
             self.backend.require_lease(renew_lease);
-            self.link_log(&mut streams, definition, stream, isolation);
+            // The stream starts to measure latencies only when they are first requested. Request them now, so
+            // that the first calls count too.
+            drop(stream.latencies());
+            streams.log = Some(stream);
+            let is_local = !definition.is_replicated();
+            // If the log must be replicated but is still local, the cluster may have another log with the
+            // same name. This flag then makes the service refuse calls.
+            self.replica.set_log_awaiting_replication(self.replica.needs_replication() && is_local);
+            if let Some(isolation) = isolation {
+                self.backend.isolate(isolation);
+            }
+            // A replicated log isn't usable until it has been restored.
+            streams.log_state = if is_local { LogState::Usable } else { LogState::Restoring };
         } else {
             streams.outputs = Some(stream);
             // This sequence was needed only to create the stream.
@@ -179,28 +191,6 @@ impl ServiceHost {
         }
         self.attach_if_ready(&streams);
         Link { host: Arc::clone(self), is_log, is_released: AtomicBool::new(false) }
-    }
-
-    /// Makes `stream` the service's log. A replicated log isn't usable until it has been restored.
-    fn link_log(
-        &self,
-        streams: &mut Streams,
-        definition: &Definition,
-        stream: Stream,
-        isolation: Option<Arc<dyn Isolation>>,
-    ) {
-        // The stream starts to measure latencies only when they are first requested. Request them now, so
-        // that the first calls count too.
-        drop(stream.latencies());
-        streams.log = Some(stream);
-        let is_local = !definition.is_replicated();
-        // If the log must be replicated but is still local, the cluster may have another log with the same
-        // name. This flag then makes the service refuse calls.
-        self.replica.set_log_awaiting_replication(self.replica.needs_replication() && is_local);
-        if let Some(isolation) = isolation {
-            self.backend.isolate(isolation);
-        }
-        streams.log_state = if is_local { LogState::Usable } else { LogState::Restoring };
     }
 
     /// Starts the service if it has both streams, and its log is usable.
@@ -299,7 +289,7 @@ impl Link {
         if self.is_log {
             streams.log = None;
             streams.leads = false;
-            // This is the initial state. `link_log` sets the real one when the log is opened again.
+            // This is the initial state. `link` sets the real one when the log is opened again.
             streams.log_state = LogState::Restoring;
         } else {
             streams.outputs = None;

@@ -35,10 +35,7 @@ impl Services {
             let help = format!("choose another name, or change a partition, such as `{first}`");
             return Err(Problem::new(text).at("/name").help(help));
         }
-        let owner = match stored_owner {
-            Some(owner) => Some(owner),
-            None => self.owner_of(&definition.name).map(|host| host.name.clone()),
-        };
+        let owner = stored_owner.or_else(|| self.owner_of(&definition.name).map(|host| host.name.clone()));
         if definition.service.is_some() && definition.service != owner {
             let problem = Problem::new("only the server sets the key `service`").at("/service");
             return Err(problem.help("remove the key; a program adds a service with `Builder::service`"));
@@ -144,8 +141,13 @@ impl Services {
         if !definition.inputs.is_empty() {
             problems.push(write_refusal(name, service).at("/inputs"));
         }
-        if name == service {
-            problems.extend(log_problems(definition));
+
+        if name == service && (definition.flow.is_some() || !definition.stages.is_empty()) {
+            let text = format!("`{name}` is the log of a service, whose program declares its stages");
+            let place = if definition.flow.is_some() { "/flow" } else { "/stages" };
+            let help =
+                format!("add these stages to `{}`, which receives the output events", outputs_name(name));
+            problems.push(Problem::new(text).at(place).help(help));
         }
         problems
     }
@@ -155,19 +157,6 @@ impl Services {
     fn owning_service<'a>(&'a self, definition: &'a Definition) -> Option<&'a String> {
         definition.service.as_ref().or_else(|| self.owner_of(&definition.name).map(|host| &host.name))
     }
-}
-
-/// Finds the parts of a definition that a service's log can't have.
-fn log_problems(definition: &Definition) -> Vec<Problem> {
-    let name = &definition.name;
-    let mut problems = Vec::new();
-    if definition.flow.is_some() || !definition.stages.is_empty() {
-        let text = format!("`{name}` is the log of a service, whose program declares its stages");
-        let place = if definition.flow.is_some() { "/flow" } else { "/stages" };
-        let help = format!("add these stages to `{}`, which receives the output events", outputs_name(name));
-        problems.push(Problem::new(text).at(place).help(help));
-    }
-    problems
 }
 
 /// Removes all definitions with this name, and returns the first that has settings. If there is none, this

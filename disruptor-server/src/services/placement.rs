@@ -17,7 +17,14 @@ impl Services {
             // A JSON pointer escapes `~` and `/`.
             let table = format!("/server/services/{}", name.replace('~', "~0").replace('/', "~1"));
             let Some(host) = self.get(name) else {
-                problems.push(self.unknown_service_problem(name).at(table));
+                let known: Vec<_> = self.all().map(|host| host.name.as_str()).collect();
+                let help = match closest(name, known.iter().copied()) {
+                    Some(closest) => format!("write `{closest}`"),
+                    None if known.is_empty() => "remove it: the program has no services".to_owned(),
+                    None => format!("the program's services are `{}`", known.join("`, `")),
+                };
+                let text = format!("the program has no service `{}`", name.escape_debug());
+                problems.push(Problem::new(text).help(help).at(table));
                 continue;
             };
             // An empty list of cores, or no wait strategy, keeps what the service's builder has set.
@@ -28,16 +35,5 @@ impl Services {
             }
         }
         problems
-    }
-
-    /// Returns the problem for a configured name that none of the program's services has.
-    fn unknown_service_problem(&self, name: &str) -> Problem {
-        let known: Vec<_> = self.all().map(|host| host.name.as_str()).collect();
-        let help = match closest(name, known.iter().copied()) {
-            Some(closest) => format!("write `{closest}`"),
-            None if known.is_empty() => "remove it: the program has no services".to_owned(),
-            None => format!("the program's services are `{}`", known.join("`, `")),
-        };
-        Problem::new(format!("the program has no service `{}`", name.escape_debug())).help(help)
     }
 }

@@ -16,7 +16,16 @@ impl ServiceHost {
         }
         let (phase, failure) = self.backend.phase();
         if let Some(kind) = failure {
-            return self.readiness_after_failure(kind, leads);
+            let reason = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
+            return match kind {
+                // A diverged replica doesn't stand for election, unless an operator has accepted the
+                // divergence, which `may_lead` checks.
+                FailureKind::Diverged if !self.backend.may_lead() => Readiness::Barred(reason()),
+                // A leader whose effect has failed keeps the leadership. The effect would fail on the next
+                // leader too, so the leadership would move endlessly.
+                FailureKind::Effect if leads => Readiness::Ready,
+                _ => Readiness::NotReady(reason()),
+            };
         }
         // Recovering disqualifies only a standby. Every new leader is briefly recovering while it applies the
         // last entries of the log.
@@ -26,19 +35,5 @@ impl ServiceHost {
         // The service works. But the leader also runs the stages that read the outputs, so this replica's
         // outputs must be usable too.
         self.replica.outputs_problem().map_or(Readiness::Ready, Readiness::NotReady)
-    }
-
-    /// Returns the readiness of a replica whose service has failed.
-    fn readiness_after_failure(&self, kind: FailureKind, leads: bool) -> Readiness {
-        let reason = || self.backend.status().failure.map(|it| it.to_string()).unwrap_or_default();
-        match kind {
-            // A diverged replica doesn't stand for election, unless an operator has accepted the divergence,
-            // which `may_lead` checks.
-            FailureKind::Diverged if !self.backend.may_lead() => Readiness::Barred(reason()),
-            // A leader whose effect has failed keeps the leadership. The effect would fail on the next leader
-            // too, so the leadership would move endlessly.
-            FailureKind::Effect if leads => Readiness::Ready,
-            _ => Readiness::NotReady(reason()),
-        }
     }
 }

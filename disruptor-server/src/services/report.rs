@@ -27,15 +27,10 @@ impl ServiceHost {
 
     /// Returns why the service, which has this `status`, answers no requests here, or `None` if it works.
     fn outage_in(&self, status: &ServiceStatus) -> Option<String> {
-        if let Some(reason) = outage_shown_by(status) {
-            return Some(reason);
-        }
         // The status doesn't show this reason.
-        if self.replica.is_log_awaiting_replication() {
-            let reason = "the service accepts no calls until its local log is replicated; see the alerts";
-            return Some(reason.to_owned());
-        }
-        None
+        let reason = "the service accepts no calls until its local log is replicated; see the alerts";
+        outage_shown_by(status)
+            .or_else(|| self.replica.is_log_awaiting_replication().then(|| reason.to_owned()))
     }
 
     /// Whether the service has stopped only because a handover has closed its log, which soon opens again.
@@ -67,11 +62,8 @@ impl ServiceHost {
         let topology = self.backend.topology();
         let infos = self.backend.stage_infos();
         let stages = self.ordered_stages().into_iter().map(|(name, after)| {
-            let stage_kind = match infos.iter().find(|info| info.name == name) {
-                Some(info) => kind_name(info),
-                // `journal` and `replicate` have no handler, and so no info. Their kind is their name.
-                None => name,
-            };
+            // `journal` and `replicate` have no handler, and so no info. Their kind is their name.
+            let stage_kind = infos.iter().find(|info| info.name == name).map_or(name, kind_name);
             TopologyStage { name: name.to_owned(), kind: stage_kind.to_owned(), after }
         });
         let drawing =
@@ -306,11 +298,8 @@ impl<'a> StageFigures<'a> {
     fn upstream_position(&self, after: &[String], earlier: &[StageStatus]) -> u64 {
         // Cap the result at the end of the committed log. Otherwise uncommitted entries would show as waiting
         // for a downstream stage, although they still wait to be replicated.
-        let mut lowest = self.committed();
-        for upstream in earlier.iter().filter(|stage| after.contains(&stage.name)) {
-            lowest = lowest.min(upstream.position);
-        }
-        lowest
+        let upstream = earlier.iter().filter(|stage| after.contains(&stage.name));
+        upstream.map(|stage| stage.position).fold(self.committed(), u64::min)
     }
 
     /// Returns how many entries a stage at this position has handled since the latest recovery began.

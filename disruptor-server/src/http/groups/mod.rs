@@ -93,7 +93,11 @@ pub(super) async fn change_and_replicate<T: Send + 'static>(
         if let Some(log) = service_log
             && log.pipeline.spec().is_replicated()
         {
-            replicate_groups(log.pipeline.stream(), &hosted)?;
+            let log = log.pipeline.stream();
+            export_groups(log, &hosted.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
+            if !log.wait_for_notes(NOTES_TIMEOUT) {
+                return Err(GroupError::Unconfirmed.into());
+            }
         }
         Ok::<_, ApiError>(result)
     };
@@ -107,13 +111,6 @@ fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>> {
     let Some(service) = &definition.service else { return Ok(None) };
     let is_outputs = *service != definition.name;
     if is_outputs && app.cluster.is_some() { Ok(Some(find(app, service)?)) } else { Ok(None) }
-}
-
-/// Saves the state of the consumer groups of a service's `outputs` in a note of its `log`, and waits until
-/// that note is replicated.
-fn replicate_groups(log: &Stream, outputs: &Hosted) -> Result {
-    export_groups(log, &outputs.pipeline).map_err(|error| ApiError::later(error.to_string()))?;
-    if log.wait_for_notes(NOTES_TIMEOUT) { Ok(()) } else { Err(GroupError::Unconfirmed.into()) }
 }
 
 /// Converts the start that a request names into a start in the stream.

@@ -114,15 +114,6 @@ enum Obstacle {
     Filter(String),
 }
 
-impl Obstacle {
-    fn into_failure(self, app: &App) -> ApiError {
-        match self {
-            Self::Memory(_) => refuse_for_memory(app, "the memory budget has no room for the events"),
-            Self::Filter(detail) => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, detail),
-        }
-    }
-}
-
 impl Page {
     /// Begins the body `{"events":[...],"lease":N}`, which `finish` completes.
     fn new(memory: Reservation, hosted: &Hosted) -> Self {
@@ -146,7 +137,14 @@ impl Page {
             self.obstacle = Some(Obstacle::Memory(size));
             return PullChoice::Stop;
         }
-        self.append_event(event, attempt);
+        if !is_first {
+            self.bytes.extend_from_slice(b",");
+        }
+        self.writer.write(event, &mut self.bytes);
+        // Reopen the event's object, to add the attempt.
+        self.bytes.truncate(self.bytes.len() - 1);
+        self.append_number(",\"attempt\":", attempt.into(), "}");
+        self.events += 1;
         PullChoice::Take
     }
 
@@ -164,17 +162,6 @@ impl Page {
         // The budget has granted the memory, so allocate it.
         self.bytes.reserve(rounded - self.bytes.len());
         true
-    }
-
-    fn append_event(&mut self, event: &Event<'_>, attempt: u32) {
-        if self.events > 0 {
-            self.bytes.extend_from_slice(b",");
-        }
-        self.writer.write(event, &mut self.bytes);
-        // Reopen the event's object, to add the attempt.
-        self.bytes.truncate(self.bytes.len() - 1);
-        self.append_number(",\"attempt\":", attempt.into(), "}");
-        self.events += 1;
     }
 
     fn append_number(&mut self, before: &str, number: u64, after: &str) {
@@ -272,15 +259,24 @@ fn pull(hosted: &Hosted, group: Group, max: usize, mut view: View, page: &mut Pa
     Ok(Leased { group, pulled: Some(pulled) })
 }
 
-/// Leases up to `max` events and writes them to the page, on a thread that may block.
-async fn lease(
+/// Leases up to `max` events, without waiting for new ones. Returns the number of the lease, and the page
+/// with the events. The number is `None` if the page is empty. `memory` is what the page has so far.
+async fn pull_once(
     app: &Shared,
     hosted: Arc<Hosted>,
-    group: Group,
+    group: &Group,
+    memory: Reservation,
     max: usize,
-    view: View,
-    mut page: Page,
-) -> Result<(Leased, Page)> {
+) -> Result<(Option<u64>, Page)> {
+    let account = memory.account().clone();
+    let mut page = Page::new(memory, &hosted);
+    // A group is ready if a pull might return an event or an error. If it isn't, return at once, which avoids
+    // the switch to a blocking thread.
+    if !group.is_ready() {
+        return Ok((None, page));
+    }
+    let view = view_of(app, &hosted, group, &account);
+    let group = group.clone();
     let cluster = app.cluster.clone();
     let run = move |hosted: &Hosted| {
         let leased = pull(hosted, group, max, view, &mut page)?;
@@ -292,49 +288,8 @@ async fn lease(
         }
         Ok((leased, page))
     };
-    change_and_replicate(app, hosted, run).await
-}
-
-/// Leases up to `max` events, without waiting for new ones. Returns the number of the lease, and the page
-/// with the events. The number is `None` if the page is empty. `memory` is what the page has so far.
-async fn pull_once(
-    app: &Shared,
-    hosted: Arc<Hosted>,
-    group: &Group,
-    memory: Reservation,
-    max: usize,
-) -> Result<(Option<u64>, Page)> {
-    let account = memory.account().clone();
-    let page = Page::new(memory, &hosted);
-    // A group is ready if a pull might return an event or an error. If it isn't, return at once, which avoids
-    // the switch to a blocking thread in `lease`.
-    if !group.is_ready() {
-        return Ok((None, page));
-    }
-    let view = view_of(app, &hosted, group, &account);
-    let (leased, page) = lease(app, hosted, group.clone(), max, view, page).await?;
+    let (leased, page) = change_and_replicate(app, hosted, run).await?;
     Ok((leased.keep(), page))
-}
-
-/// What a request does after a pull that has found no events.
-enum NextStep {
-    RespondEmpty,
-    PullAgain,
-    WaitForEvents,
-}
-
-/// Decides what a request does after a pull has found no events. `deadline` is when the time that the client
-/// has asked to wait is over.
-fn next_step(app: &App, group: &Group, deadline: Instant) -> NextStep {
-    // If filters skip every event, the request could pull again and again. `SEARCH_TIMEOUT` limits that.
-    if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
-        return NextStep::RespondEmpty;
-    }
-    // The group may have another event to hand out, so pull again, even after `deadline`.
-    if group.is_ready() {
-        return NextStep::PullAgain;
-    }
-    if Instant::now() >= deadline { NextStep::RespondEmpty } else { NextStep::WaitForEvents }
 }
 
 /// Pull events from a consumer group
@@ -386,23 +341,34 @@ pub(in crate::http) async fn pull_events(
                 reserved = Some(page.memory);
                 continue;
             }
-            return Err(obstacle.into_failure(&app));
+            return Err(match obstacle {
+                Obstacle::Memory(_) => {
+                    refuse_for_memory(&app, "the memory budget has no room for the events")
+                }
+                Obstacle::Filter(detail) => ApiError::new(StatusCode::INSUFFICIENT_STORAGE, detail),
+            });
         }
         // A pull that waits for events holds no memory.
         page.memory.resize(0);
-        match next_step(&app, &group, deadline) {
-            NextStep::RespondEmpty => return Ok(page.finish(NO_LEASE)),
-            NextStep::PullAgain => {}
-            NextStep::WaitForEvents => {
-                // Cancel this request if the worker closes its connection. Events that were leased to a
-                // worker that has gone would be stuck until their lease ends.
-                connection.end_when_closed();
-                tokio::select! {
-                    () = group.wait_async() => {}
-                    () = tokio::time::sleep_until(deadline) => {}
-                    _ = stops.wait_for(|is_stopping| *is_stopping) => {}
-                }
-            }
+        // If filters skip every event, the request could pull again and again. `SEARCH_TIMEOUT` limits that.
+        if app.is_stopping() || Instant::now() >= deadline + SEARCH_TIMEOUT {
+            return Ok(page.finish(NO_LEASE));
+        }
+        // The group may have another event to hand out, so pull again, even after `deadline`.
+        if group.is_ready() {
+            continue;
+        }
+        if Instant::now() >= deadline {
+            return Ok(page.finish(NO_LEASE));
+        }
+
+        // Cancel this request if the worker closes its connection. Events that were leased to a
+        // worker that has gone would be stuck until their lease ends.
+        connection.end_when_closed();
+        tokio::select! {
+            () = group.wait_async() => {}
+            () = tokio::time::sleep_until(deadline) => {}
+            _ = stops.wait_for(|is_stopping| *is_stopping) => {}
         }
     }
 }

@@ -58,12 +58,8 @@ pub(super) fn credential(headers: &HeaderMap) -> &str {
 /// Whether the credential must be verified. On a server with tokens, it always must. A server without tokens
 /// verifies only a ticket that names a user, because a service trusts that name to identify its caller.
 pub(super) fn needs_check(policy: &Policy, credential: &str) -> bool {
-    let server_has_tokens = !policy.tokens.is_empty();
-    if server_has_tokens {
-        return true;
-    }
-    let Some((_scheme, secret)) = credential.split_once(' ') else { return false };
-    names_user(secret.trim())
+    !policy.tokens.is_empty()
+        || credential.split_once(' ').is_some_and(|(_, secret)| names_user(secret.trim()))
 }
 
 /// What the tickets that a route accepts are signed for.

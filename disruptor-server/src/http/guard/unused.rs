@@ -128,13 +128,25 @@ fn check_parameters(
     for (name, value) in split_query(query) {
         let name = percent_decode_str(name).decode_utf8_lossy();
         if !operation.takes_parameter(&name) {
-            check_safe_to_ignore(method, &name)?;
+            // The client meant it to prevent a change, as with `dry_run`, which would be made anyway.
+            if !method.is_safe() && is_safeguard(&name) {
+                let detail = format!("this route has no parameter {}, so nothing was changed", quote(&name));
+                let help = "correct the parameter's name, or remove the parameter";
+                return Err(ApiError::invalid_parameter(detail).help(help));
+            }
+
             warnings.add(format!("this route has no parameter {}", quote(&name)));
             continue;
         }
-        check_utf8(&name, value)?;
+        // The query's parser would replace the invalid bytes, which would make different keys equal.
+        if percent_decode_str(value).decode_utf8().is_err() {
+            let detail = format!("the parameter {} isn't UTF-8", quote(&name));
+            let help = "percent-encode the UTF-8 bytes of the value";
+            return Err(ApiError::invalid_parameter(detail).help(help));
+        }
+
         // `until` delays the response until a stage has handled the event, and `timeout` limits that wait.
-        if publishes && name == "timeout" && !has_parameter(query, "until") {
+        if publishes && name == "timeout" && !split_query(query).any(|(name, _)| name == "until") {
             warnings.add("the parameter `timeout` has no effect without `until`".to_owned());
         }
     }
@@ -144,32 +156,6 @@ fn check_parameters(
 /// Returns the name and the value of each parameter, both still percent-encoded.
 fn split_query(query: &str) -> impl Iterator<Item = (&str, &str)> {
     query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")))
-}
-
-fn has_parameter(query: &str, wanted: &str) -> bool {
-    split_query(query).any(|(name, _)| name == wanted)
-}
-
-/// Checks a parameter that the route doesn't have. Fails if the client meant it to prevent a change, as with
-/// `dry_run`, and the method may change something. The change would otherwise be made anyway.
-fn check_safe_to_ignore(method: &Method, name: &str) -> Result {
-    if !method.is_safe() && is_safeguard(name) {
-        let detail = format!("this route has no parameter {}, so nothing was changed", quote(name));
-        let help = "correct the parameter's name, or remove the parameter";
-        return Err(ApiError::invalid_parameter(detail).help(help));
-    }
-    Ok(())
-}
-
-/// Rejects a parameter whose decoded value isn't UTF-8. The query's parser would replace the invalid bytes,
-/// which would make different keys equal.
-fn check_utf8(name: &str, value: &str) -> Result {
-    if percent_decode_str(value).decode_utf8().is_err() {
-        let detail = format!("the parameter {} isn't UTF-8", quote(name));
-        let help = "percent-encode the UTF-8 bytes of the value";
-        return Err(ApiError::invalid_parameter(detail).help(help));
-    }
-    Ok(())
 }
 
 /// Whether a client that sends this parameter means to prevent a change, so that ignoring it would be unsafe.

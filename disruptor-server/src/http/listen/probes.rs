@@ -42,16 +42,12 @@ async fn read_head(stream: &mut TcpStream) -> Option<Request<()>> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_PROBE_HEADERS];
         let mut head = httparse::Request::new(&mut headers);
         if head.parse(&buffer[..length]).ok()?.is_complete() {
-            return to_request(&head);
+            let mut request = Request::builder().method(head.method?).uri(head.path?);
+            for header in head.headers.iter() {
+                request = request.header(header.name, header.value);
+            }
+            return request.body(()).ok();
         }
     }
     None
-}
-
-fn to_request(head: &httparse::Request<'_, '_>) -> Option<Request<()>> {
-    let mut request = Request::builder().method(head.method?).uri(head.path?);
-    for header in head.headers.iter() {
-        request = request.header(header.name, header.value);
-    }
-    request.body(()).ok()
 }

@@ -64,7 +64,14 @@ where
     let input = Input::new(Cursor::new(already_read).chain(reader), &app.memory.client(client.address));
     let stream = tokio::io::join(input.clone(), writer);
     let router_service = TowerToHyperService::new(router);
-    let state = &State::new(app, &input, &connection);
+    let state = &State {
+        app,
+        input: &input,
+        connection: &connection,
+        send_timeout: Mutex::new(None),
+        unread_input: Unread::default(),
+        is_get: AtomicBool::new(false),
+    };
 
     // `start` checks each request, and calls `handler` for those that this server serves.
     let handler = |mut request: Request<Body>, client_address: ClientAddress, access: Access| {
@@ -92,7 +99,11 @@ where
         }
     });
 
-    let http = http_builder(app);
+    let mut http = http1::Builder::new();
+    // A client that closes its sending side still gets its response.
+    http.half_close(true);
+    http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.read_timeout.0);
+    http.max_header_size(MAX_HEAD_BYTES);
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let end = poll_fn(|context| state.poll_end(serving.as_mut(), context)).await;
     if end == End::ServerStops {
@@ -108,16 +119,6 @@ where
         }
     }
     state.unread_input.exists()
-}
-
-/// Returns hyper's settings for a connection.
-fn http_builder(app: &App) -> http1::Builder {
-    let mut http = http1::Builder::new();
-    // A client that closes its sending side still gets its response.
-    http.half_close(true);
-    http.timer(TokioTimer::new()).header_read_timeout(app.settings().limits.read_timeout.0);
-    http.max_header_size(MAX_HEAD_BYTES);
-    http
 }
 
 /// If the handler has dropped a small request body before its end, reads and discards the rest, so that the
@@ -153,18 +154,7 @@ struct State<'a, R> {
     is_get: AtomicBool,
 }
 
-impl<'a, R: AsyncRead + Unpin> State<'a, R> {
-    fn new(app: &'a App, input: &'a Input<R>, connection: &'a Connection) -> Self {
-        Self {
-            app,
-            input,
-            connection,
-            send_timeout: Mutex::new(None),
-            unread_input: Unread::default(),
-            is_get: AtomicBool::new(false),
-        }
-    }
-
+impl<R: AsyncRead + Unpin> State<'_, R> {
     /// Notes that a request's head has arrived, and returns the request for its handler.
     fn begin_request(&self, request: Request<Incoming>) -> Request<Body> {
         // Relaxed: only this connection's task uses the flag.
@@ -196,26 +186,14 @@ impl<'a, R: AsyncRead + Unpin> State<'a, R> {
             self.input.stop_counting_head();
         } else {
             // The next request's head follows.
-            self.end_request(response);
+            self.input.start_counting_head();
+            // From now on, revoking this request's token must not close the connection, because a proxy might
+            // reuse the connection for requests with other tokens.
+            self.connection.cancel_close_on_revocation();
+            if self.unread_input.exists() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
         }
-        self.start_send_timeout_if_needed(response);
-    }
-
-    /// Ends the current request, whose `response` is complete, and prepares for the next request's head. If
-    /// the request's body wasn't read to its end, adds `Connection: close` to the response.
-    fn end_request(&self, response: &mut Response) {
-        self.input.start_counting_head();
-        // From now on, revoking this request's token must not close the connection, because a proxy might
-        // reuse the connection for requests with other tokens.
-        self.connection.cancel_close_on_revocation();
-        if self.unread_input.exists() {
-            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-    }
-
-    /// If `response` holds reserved memory, limits how long the client may take to receive it. The connection
-    /// ends when the timeout expires.
-    fn start_send_timeout_if_needed(&self, response: &Response) {
         // Only a response that holds reserved memory has the extension `Unsent`.
         if let Some(unsent) = response.extensions().get::<body::Unsent>() {
             // `read_timeout` limits sending too.

@@ -59,18 +59,15 @@ fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Result<Even
         Layout::Bytes => Ok(Events::one(body.clone())),
         Layout::Json => find(ContentType::Json),
         Layout::Untyped => find(ContentType::Missing),
-        Layout::Lines => decode_lines(body, max_events),
+        Layout::Lines => {
+            let has_too_many_lines = memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some();
+            if has_too_many_lines {
+                return Err(Undecoded::NeedsMoreMemory);
+            }
+            disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)).map_err(Undecoded::Invalid)
+        }
         Layout::Csv(options) => decode_csv(body, options.clone(), max_bytes),
     }
-}
-
-/// Splits NDJSON into events, unless it has more than `max_events` line breaks.
-fn decode_lines(body: &Bytes, max_events: usize) -> Result<Events, Undecoded> {
-    let has_too_many_lines = memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some();
-    if has_too_many_lines {
-        return Err(Undecoded::NeedsMoreMemory);
-    }
-    disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)).map_err(Undecoded::Invalid)
 }
 
 /// Converts the rows of a CSV table to JSON events, with at most `max_bytes` of additional memory.

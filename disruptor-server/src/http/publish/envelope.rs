@@ -84,12 +84,11 @@ impl RequestKey {
         let Some(numbered_key) = key else {
             return Err(ApiError::invalid_parameter("Idempotency-Part needs an Idempotency-Key"));
         };
-        match Self::parse_numbered(numbered_key, part_header.as_bytes()) {
-            Some(request_key) => Ok(Some(request_key)),
-            None => Err(ApiError::invalid_parameter(
+        Self::parse_numbered(numbered_key, part_header.as_bytes()).map(Some).ok_or_else(|| {
+            ApiError::invalid_parameter(
                 "Idempotency-Part must be `more`, `last` or `unknown`, and the key must end in `-NUMBER`",
-            )),
-        }
+            )
+        })
     }
 
     /// Parses a key of the form `KEY-NUMBER`, with the value of `Idempotency-Part`.

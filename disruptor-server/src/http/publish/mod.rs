@@ -97,7 +97,8 @@ pub(super) async fn publish_to(
     let csv = query.csv_options().map_err(ApiError::invalid_parameter)?;
     let mut envelope = Envelope::new(query, headers)?.with_cloud_events(headers)?;
     if csv.is_some() && envelope.is_binary_cloud_event() {
-        return Err(cloud_event_as_csv());
+        return Err(ApiError::invalid_parameter("a CloudEvent is one event, so `format=csv` can't split it")
+            .help("remove `format`, or the `ce-` headers"));
     }
     let is_dry_run = envelope.has_idempotency_key() && headers.contains_key(DRY_RUN);
     let needs_whole_body = csv.is_some() || envelope.needs_whole_body() || is_dry_run;
@@ -139,12 +140,6 @@ pub(super) async fn publish_to(
     Ok(acknowledge(&hosted, &published))
 }
 
-/// Returns the error for a CloudEvent in binary mode that comes with `format=csv`.
-fn cloud_event_as_csv() -> ApiError {
-    ApiError::invalid_parameter("a CloudEvent is one event, so `format=csv` can't split it")
-        .help("remove `format`, or the `ce-` headers")
-}
-
 /// Publishes the lines of an NDJSON body while it arrives, and returns the response.
 async fn publish_while_reading(
     app: &Shared,
@@ -178,7 +173,13 @@ async fn split_body(
         Some(options) => Layout::Csv(options),
         None => {
             envelope.keep_content_type(headers, media, &body)?;
-            layout_of(media, &body)
+            match media {
+                Media::Bytes => Layout::Bytes,
+                Media::Lines if !body.trim_ascii().is_empty() => Layout::Lines,
+                // Blank NDJSON goes to the JSON decoder too, which rejects it for having no event.
+                Media::Lines | Media::Json => Layout::Json,
+                Media::Unknown => Layout::Untyped,
+            }
         }
     };
     let events = if envelope.is_binary_cloud_event() {
@@ -197,15 +198,4 @@ async fn split_body(
 fn queued_field_bytes(hosted: &Hosted, envelope: &Envelope, events: &Events) -> usize {
     let queued_events = events.len().min(hosted.pipeline.stream().ring_size());
     envelope.field_bytes(queued_events)
-}
-
-/// Returns how a body that isn't CSV is split into events.
-fn layout_of(media: Media, body: &[u8]) -> Layout {
-    match media {
-        Media::Bytes => Layout::Bytes,
-        Media::Lines if !body.trim_ascii().is_empty() => Layout::Lines,
-        // Blank NDJSON goes to the JSON decoder too, which rejects it for having no event.
-        Media::Lines | Media::Json => Layout::Json,
-        Media::Unknown => Layout::Untyped,
-    }
 }

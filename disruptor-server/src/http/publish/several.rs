@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, RETRY_AFTER};
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderValue, Request, StatusCode};
 use axum::response::Response;
 use disruptor_api::{Published, Refusal};
@@ -24,12 +24,12 @@ use super::store::store;
 use crate::http::access::{Access, ClientAddress};
 use crate::http::body::{BodyMemory, read_all};
 use crate::http::extract::Query;
-use crate::http::forward::Leader;
+use crate::http::forward::{self, Leader};
 use crate::http::headers::DRY_RUN;
 use crate::http::ownership::find_writable;
 use crate::http::problem::{ApiError, Result, json};
 use crate::http::{IGNORE_LOGGED, Shared};
-use crate::pipelines::{Claim, Hosted};
+use crate::pipelines::Hosted;
 
 /// The maximum number of pipelines in one request.
 const MAX_PIPELINES: usize = 100_000;
@@ -123,7 +123,13 @@ async fn decode_all(
 async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored> {
     // All claims end within this function, because holding one while the request waits for another server
     // could cause a deadlock.
-    let claims = claim_and_check_key(envelope, here).await?;
+    let mut claims = Vec::new();
+    // All requests take their claims in name order, which avoids deadlocks between them.
+    for Local { hosted, events, .. } in here {
+        claims.push(envelope.claim_idempotency_key(hosted).await);
+        envelope.check_key_reuse(hosted, events)?;
+    }
+
     let mut stored = Stored::default();
     for (Local { pipeline, hosted, events }, claim) in here.iter().zip(claims) {
         let result = store(hosted, envelope, events, claim, IGNORE_LOGGED).await;
@@ -131,18 +137,6 @@ async fn store_here(envelope: &Envelope, here: &[Local]) -> Result<Stored> {
         stored.add(pipeline.clone(), published);
     }
     Ok(stored)
-}
-
-/// Returns a claim for each pipeline, which keeps other requests from using the idempotency key there. Fails
-/// if a pipeline has used the key for other events.
-async fn claim_and_check_key<'a>(envelope: &Envelope, here: &'a [Local]) -> Result<Vec<Option<Claim<'a>>>> {
-    let mut claims = Vec::new();
-    // All requests take their claims in name order, which avoids deadlocks between them.
-    for Local { hosted, events, .. } in here {
-        claims.push(envelope.claim_idempotency_key(hosted).await);
-        envelope.check_key_reuse(hosted, events)?;
-    }
-    Ok(claims)
 }
 
 /// What a request has published so far.
@@ -252,11 +246,9 @@ impl<'a> Visitor<'a> for ByPipeline {
 /// including the idempotency key. The events thus get the same ids as they would on this server, so a retry
 /// may go to any server.
 fn request(pipeline: &str, headers: &HeaderMap, events: Bytes) -> Request<Body> {
-    let request = Request::post(format!("/api/v1/disruptor/{pipeline}/events")).body(events.into());
-    let mut request = request.expect("the name is that of a pipeline");
-    request.headers_mut().clone_from(headers);
-    // The events are already decompressed.
-    request.headers_mut().remove(CONTENT_ENCODING);
+    let target =
+        format!("/api/v1/disruptor/{pipeline}/events").parse().expect("the name is that of a pipeline");
+    let mut request = forward::post(target, headers, events);
     // This server's pipelines ignore a dry-run header from the client, so the leader must not act on it
     // either.
     request.headers_mut().remove(DRY_RUN);

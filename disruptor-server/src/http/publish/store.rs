@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use disruptor_api::{Code, Outcome as StageOutcome, Published, build};
 use disruptor_decode::Events;
-use disruptor_engine::{Outcome, Receipt};
+use disruptor_engine::Outcome;
 
 use super::envelope::{Envelope, Place};
 use super::progress::{Progress, Sent, wait_for_commit};
@@ -38,9 +38,13 @@ pub(super) async fn store(
     // `check_wait` has ensured that a request with `until` has only one event, so `receipt` is that event's.
     if let Some(stage) = envelope.query.until.as_deref() {
         let timeout = Duration::from_secs_f64(timeout_seconds);
-        match wait_for_outcome(hosted, receipt, stage, timeout, envelope.is_idempotent()).await? {
-            Some(outcome) => add_outcome(&mut published, outcome),
-            None => published.outcome = Some(StageOutcome::Pending),
+        match tokio::time::timeout(timeout, hosted.pipeline.outcome(receipt, stage)).await {
+            Ok(Ok(outcome)) => add_outcome(&mut published, outcome),
+            // The pipeline has closed, but the event is stored. An idempotent request gets an error, so that
+            // the client retries and learns the outcome. Any other request gets no error, because its retry
+            // would store the event twice.
+            Ok(Err(error)) if envelope.is_idempotent() => return Err(error.into()),
+            _ => published.outcome = Some(StageOutcome::Pending),
         }
     }
     Ok(published)
@@ -66,31 +70,17 @@ async fn publish_and_commit(
         on_logged();
     }
     // Even if publishing has failed, wait for the events that were sent, so that the error can count them.
-    let progress = wait_for_commits(hosted, &sent, envelope.is_idempotent()).await?;
+    let is_idempotent = envelope.is_idempotent();
+    let mut progress = Progress::default();
+    for sent in &sent {
+        let result = wait_for_commit(hosted, &sent.receipt, is_idempotent).await;
+        let sequence = result.map_err(|failure| progress.add_count_to(failure))?;
+        progress.add(sequence, sent);
+    }
+
     publish_result.map_err(|failure| progress.add_count_to(failure))?;
     drop(turn);
     Ok((sent, progress))
-}
-
-/// Waits up to `timeout` for what a stage does with a stored event. Returns `None` if that remains unknown.
-/// `is_idempotent` says whether the request can be repeated without storing its event twice.
-async fn wait_for_outcome(
-    hosted: &Hosted,
-    receipt: &Receipt,
-    stage: &str,
-    timeout: Duration,
-    is_idempotent: bool,
-) -> Result<Option<Outcome>> {
-    let outcome = hosted.pipeline.outcome(receipt, stage);
-    let Ok(result) = tokio::time::timeout(timeout, outcome).await else { return Ok(None) };
-    match result {
-        Ok(outcome) => Ok(Some(outcome)),
-        // The pipeline has closed, but the event is stored. An idempotent request gets an error, so that the
-        // client retries and learns the outcome. Any other request gets no error, because its retry would
-        // store the event twice.
-        Err(error) if is_idempotent => Err(error.into()),
-        Err(_) => Ok(None),
-    }
 }
 
 /// Checks the parameters `until` and `timeout`, and returns the timeout in seconds.
@@ -109,17 +99,6 @@ fn check_wait(hosted: &Hosted, envelope: &Envelope, events: &Events) -> Result<f
         )));
     }
     Ok(timeout)
-}
-
-/// Waits until all chunks are committed, and counts their events. A failure says how many events are stored.
-async fn wait_for_commits(hosted: &Hosted, chunks: &[Sent], is_idempotent: bool) -> Result<Progress> {
-    let mut progress = Progress::default();
-    for sent in chunks {
-        let result = wait_for_commit(hosted, &sent.receipt, is_idempotent).await;
-        let sequence = result.map_err(|failure| progress.add_count_to(failure))?;
-        progress.add(sequence, sent);
-    }
-    Ok(progress)
 }
 
 /// Adds to a response what the stage in `until` has done with the event.

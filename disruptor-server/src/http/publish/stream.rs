@@ -106,19 +106,14 @@ fn ack_lines(mut changes: watch::Receiver<State>) -> Body {
         let mut changes = changes?;
         changes.changed().await.ok()?;
         let state = changes.borrow_and_update().clone();
-        let line = Bytes::from(ack_line(&state));
+        let line = Bytes::from(match progress_or_failure(&state) {
+            Ok(progress) => serde_json::to_string(&progress.to_published()).unwrap_or_default() + "\n",
+            Err(failure) => failure.to_line(),
+        });
         let later_changes = if state.result.is_none() { Some(changes) } else { None };
         Some((Ok::<_, std::convert::Infallible>(line), later_changes))
     });
     Body::from_stream(lines)
-}
-
-/// Returns the line that reports the request's progress or its failure.
-fn ack_line(state: &State) -> String {
-    match progress_or_failure(state) {
-        Ok(progress) => serde_json::to_string(&progress.to_published()).unwrap_or_default() + "\n",
-        Err(failure) => failure.to_line(),
-    }
 }
 
 /// Returns the progress so far, or the request's failure with the number of events that it has stored. A
@@ -222,12 +217,6 @@ impl Intake<'_> {
         self.publish_held(FollowedBy::EndOfRequest).await?;
         // If the client paused for `linger` before it ended the body, `read` has published the last events
         // without knowing that they were the last. Their idempotency check must then be repeated.
-        self.recheck_last_events()
-    }
-
-    /// Fails if an earlier request with the same idempotency key had more events than this request. Call this
-    /// once the body has ended. Nothing is published.
-    fn recheck_last_events(&mut self) -> Result {
         let Some(events) = self.possibly_last_events.take() else { return Ok(()) };
         let earlier_events = self.published_events - events.len() as u64;
         self.envelope.check_key_reuse_after(self.hosted, earlier_events, &events)
@@ -244,7 +233,9 @@ impl Intake<'_> {
                     self.decode(&mut decoder, Some(part)).await?;
                     // During the next wait, the request keeps only the decoder's unfinished line and its kept
                     // events.
-                    self.memory.charge_total(COPIES * decoder.buffered_bytes() + self.kept_bytes());
+                    let kept_bytes: usize =
+                        self.held.iter().chain(&self.possibly_last_events).map(Events::held_bytes).sum();
+                    self.memory.charge_total(COPIES * decoder.buffered_bytes() + kept_bytes);
                 }
                 Arrival::End => return self.decode(&mut decoder, None).await,
                 Arrival::Silence => self.publish_held(FollowedBy::Unknown).await?,
@@ -330,11 +321,6 @@ impl Intake<'_> {
         self.hosted.pipeline.stream().ring_size() / 4
     }
 
-    /// Returns the size of the events that are kept while the request waits for more data.
-    fn kept_bytes(&self) -> usize {
-        self.held.iter().chain(&self.possibly_last_events).map(Events::held_bytes).sum()
-    }
-
     /// Grows the request's memory to at least this size.
     async fn reserve_at_least(&mut self, bytes: usize) -> Result {
         self.memory.reserve_total(bytes.max(self.memory.bytes())).await
@@ -351,18 +337,13 @@ impl Intake<'_> {
         let result = self.envelope.publish(self.hosted, &events, max_events, place, &mut queued).await;
         drop(key_claim);
         // Even after a failure, some chunks may have been queued.
-        self.pass_on_receipts(queued).await;
-        self.possibly_last_events = if followed_by == FollowedBy::Unknown { Some(events) } else { None };
-        result
-    }
-
-    /// Counts the queued chunks as published, and sends their receipts to `count_commits`.
-    async fn pass_on_receipts(&mut self, queued: Vec<Sent>) {
         for sent in queued {
             self.published_events += sent.events;
             self.last_receipt = Some(sent.receipt.clone());
             // If the receiver is gone, the request has already failed.
             let _ = self.receipt_sender.send(sent).await;
         }
+        self.possibly_last_events = if followed_by == FollowedBy::Unknown { Some(events) } else { None };
+        result
     }
 }

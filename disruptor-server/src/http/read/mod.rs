@@ -177,7 +177,11 @@ pub(super) async fn read(
     // that a client that has the reply to a call also finds that call's events.
     hosted.flush().await;
     let beginning = Beginning::find(&app, &pipeline, &hosted, &query, client_address, &headers).await?;
-    let consumer = open_consumer(&hosted, &query, beginning.sequence)?;
+    let mut consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(beginning.sequence))?;
+    if let Some(key) = &query.key {
+        consumer = consumer.with_key(key);
+    }
+
     let plan = ReadPlan::new(&hosted, &query, frame, beginning);
     let reading = plan.reading(&app, consumer, &connection, client_address);
     if let Some((response, upgrade)) = accepted {
@@ -193,18 +197,11 @@ pub(super) async fn read(
     let body = match frame {
         Frame::ServerSent => plan.server_sent_body(reading, resume),
         Frame::Array => page::body(reading, plan.beginning.sequence..plan.end).await?,
-        Frame::Lines | Frame::Nothing => plan.lines_body(reading),
+        // The heartbeat is a space, which parsers skip as whitespace before the next event. A newline would
+        // create an empty line, which isn't valid JSON.
+        Frame::Lines | Frame::Nothing => streamed_body(reading, frame, None, Some(" ")),
     };
     Ok(plan.response_with(body, resume))
-}
-
-/// Returns a consumer of the events that the query's `after` and `key` select, from the sequence `first` on.
-fn open_consumer(hosted: &Hosted, query: &ReadQuery, first: Sequence) -> Result<Reader> {
-    let mut consumer = hosted.pipeline.reader(query.after.as_deref(), Start::At(first))?;
-    if let Some(key) = &query.key {
-        consumer = consumer.with_key(key);
-    }
-    Ok(consumer)
 }
 
 /// Which events a request gets, and in which format.
@@ -248,17 +245,13 @@ impl<'a> ReadPlan<'a> {
         let account = pipeline.stream().memory().clone().with_client(client_address.ip);
         let outlet = Outlet::new(connection.clone(), account);
         let until = if self.follows { None } else { Some(self.end) };
-        let mut reading = Reading::new(app, self.hosted, consumer, writer, until, self.max_events(), outlet);
+        let default_limit = if self.frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
+        let limit = self.query.limit.map_or(default_limit, |limit| limit.0);
+        let mut reading = Reading::new(app, self.hosted, consumer, writer, until, limit, outlet);
         if !self.beginning.must_be_exact {
             reading.allow_later_start(self.beginning.sequence);
         }
         reading
-    }
-
-    /// Returns the query's `limit`. Without one, only a page has a limit.
-    fn max_events(&self) -> u64 {
-        let default_limit = if self.frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
-        self.query.limit.map_or(default_limit, |limit| limit.0)
     }
 
     /// Returns a body of server-sent events. `resume` is the id of the event before the first requested one.
@@ -273,13 +266,6 @@ impl<'a> ReadPlan<'a> {
         // The heartbeat is a comment, which browsers ignore.
         let empty_comment = ":\n\n";
         streamed_body(reading, self.frame, greeting, Some(empty_comment))
-    }
-
-    /// Returns a body of NDJSON.
-    fn lines_body(&self, reading: Reading) -> Body {
-        // The heartbeat is a space, which parsers skip as whitespace before the next event. A newline would
-        // create an empty line, which isn't valid JSON.
-        streamed_body(reading, self.frame, None, Some(" "))
     }
 
     /// Returns the response with this body. `resume` is the id with which the reader resumes if it receives

@@ -207,10 +207,21 @@ impl Reading {
                 return Step::End(end);
             }
             if self.outlet.is_full() {
-                self.wait_for_socket().await;
+                // Yield first, so that hyper writes the earlier chunks to the socket. Otherwise the socket's
+                // free space wouldn't account for those chunks.
+                tokio::task::yield_now().await;
+                let room = self.wait_freeing_buffers(self.outlet.wait_for_room()).await;
+                self.outlet.set_room(room);
             }
             self.outlet.wait_for_memory().await;
-            let permit = if self.next_step_may_block() { self.wait_for_permit().await } else { None };
+            // The permits limit how many threads are blocked at once.
+            let permit = if self.next_step_may_block() {
+                self.wait_freeing_buffers(Box::pin(Arc::clone(&self.filter_permits).acquire_owned()))
+                    .await
+                    .ok()
+            } else {
+                None
+            };
             if let Some(step) = self.ready_step(max_bytes, permit) {
                 return step;
             }
@@ -243,21 +254,6 @@ impl Reading {
     /// Whether the unsent rest of a partly sent event is in memory.
     fn has_buffered_rest(&self) -> bool {
         self.partial.as_ref().is_some_and(|partial| !partial.rest.is_empty())
-    }
-
-    /// Waits for a permit, which a reader needs before it blocks its thread, for example to run filters. The
-    /// permits limit how many threads are blocked at once. Returns `None` only if the semaphore is closed.
-    async fn wait_for_permit(&mut self) -> Option<OwnedSemaphorePermit> {
-        self.wait_freeing_buffers(Box::pin(Arc::clone(&self.filter_permits).acquire_owned())).await.ok()
-    }
-
-    /// Waits until the socket accepts more data, and records how much in the outlet.
-    async fn wait_for_socket(&mut self) {
-        // Yield first, so that hyper writes the earlier chunks to the socket. Otherwise the socket's free
-        // space wouldn't account for those chunks.
-        tokio::task::yield_now().await;
-        let room = self.wait_freeing_buffers(self.outlet.wait_for_room()).await;
-        self.outlet.set_room(room);
     }
 
     /// Awaits a future, and frees the reader's buffers if that takes longer than it may keep them.

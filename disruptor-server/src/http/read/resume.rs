@@ -31,8 +31,11 @@ impl LastEvent {
         let source_service = replicated_service_of(app, name, hosted);
         // Each replica of a service has the same outputs under a different instance id, so the id proves
         // nothing there.
-        if source_service.is_none() {
-            self.check_instance(name, hosted)?;
+        // A pipeline that was restored from a backup with the event passes.
+        if source_service.is_none()
+            && self.instance.is_some_and(|it| hosted.lacks_event_of(it, self.sequence))
+        {
+            return Err(replaced(name, self));
         }
         if self.sequence < hosted.pipeline.stream().committed() {
             return self.check_time(name, hosted);
@@ -43,15 +46,14 @@ impl LastEvent {
             return self.check_with_leader(leader, app, name, client_address, headers).await;
         }
         // This server is the leader, or the pipeline isn't replicated.
-        self.confirm_absent(app, name, hosted, source_service).await?;
+        // The event counts as absent only if this server also lacks it after catching up.
+        self.check_absent_here(app, hosted, source_service)?;
+        // A new leader that this server doesn't know of yet may have the event.
+        catch_up_with_leader(app, source_service.unwrap_or(name)).await?;
+        // The event may have arrived meanwhile, so check again.
+        let current = find(app, name)?;
+        self.check_absent_here(app, &current, source_service)?;
         Err(replaced(name, self))
-    }
-
-    /// Fails with 410 if `self.instance`, the id of the pipeline that this event came from, shows that
-    /// `hosted` lacks the event. A pipeline that was restored from a backup with the event passes.
-    fn check_instance(self, name: &str, hosted: &Hosted) -> Result {
-        let Some(instance) = self.instance else { return Ok(()) };
-        if hosted.lacks_event_of(instance, self.sequence) { Err(replaced(name, self)) } else { Ok(()) }
     }
 
     /// Fails with 410 if the committed event with this sequence has another time.
@@ -59,24 +61,6 @@ impl LastEvent {
         let Some(time) = self.time else { return Ok(()) };
         let has_other_time = hosted.time_of(self.sequence).is_some_and(|own| own != time);
         if has_other_time { Err(replaced(name, self)) } else { Ok(()) }
-    }
-
-    /// Succeeds only if this event is certainly missing from the pipeline `name`. Otherwise fails, usually
-    /// with an error that tells the reader to retry. `source_service` is the replicated service whose outputs
-    /// the pipeline holds, if any.
-    async fn confirm_absent(
-        self,
-        app: &Shared,
-        name: &str,
-        hosted: &Hosted,
-        source_service: Option<&str>,
-    ) -> Result {
-        self.check_absent_here(app, hosted, source_service)?;
-        // A new leader that this server doesn't know of yet may have the event.
-        catch_up_with_leader(app, source_service.unwrap_or(name)).await?;
-        // The event may have arrived meanwhile, so check again.
-        let current = find(app, name)?;
-        self.check_absent_here(app, &current, source_service)
     }
 
     /// Tells the reader to retry if this server has an event at `self.sequence`, even an uncommitted one, or

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use futures_util::SinkExt;
-use futures_util::stream::{SplitSink, SplitStream, StreamExt};
+use futures_util::stream::{SplitSink, StreamExt};
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use tokio_tungstenite::WebSocketStream;
@@ -54,7 +54,7 @@ async fn serve(socket: WebSocket, mut reading: Reading) {
     let (mut sender, mut receiver) = socket.split();
     let mut stops = reading.stops();
     // Keep receiving, so that pings are answered and a disconnect is detected.
-    let mut client_closed = pin!(discard_until_closed(&mut receiver));
+    let mut client_closed = pin!(async { while let Some(Ok(_)) = receiver.next().await {} });
     let end = tokio::select! {
         end = send(&mut sender, &mut reading) => end,
         _ = stops.wait_for(|stops| *stops) => Some(End::Stopping),
@@ -73,21 +73,12 @@ async fn serve(socket: WebSocket, mut reading: Reading) {
     let _ = tokio::time::timeout(CLOSE_TIMEOUT, close).await;
 }
 
-/// Receives and ignores the client's messages, until the connection is closed or broken.
-async fn discard_until_closed(receiver: &mut SplitStream<WebSocket>) {
-    while let Some(Ok(_)) = receiver.next().await {}
-}
-
 /// Tells the client why reading has ended: the failure, if there is one, and then a close frame. Returns
 /// `None` if the connection is broken.
 async fn send_end(sender: &mut SplitSink<WebSocket, Message>, end: &End) -> Option<()> {
     if let End::Gone(failure) | End::Failed(failure) = end {
         sender.feed(Message::text(failure.to_line())).await.ok()?;
     }
-    sender.send(close_message(end)).await.ok()
-}
-
-fn close_message(end: &End) -> Message {
     let (code, reason) = match end {
         End::Complete => (CloseCode::Normal, "all events were sent"),
         End::Stopping => (CloseCode::Away, "the server is stopping"),
@@ -95,7 +86,7 @@ fn close_message(end: &End) -> Message {
         End::Gone(_) => (GONE_CODE.into(), "the events were removed"),
         End::Failed(_) => (CloseCode::Error, "the events can't be read"),
     };
-    Message::Close(Some(CloseFrame { code, reason: reason.into() }))
+    sender.send(Message::Close(Some(CloseFrame { code, reason: reason.into() }))).await.ok()
 }
 
 /// Sends events until reading ends. Returns why it has ended, or `None` if the connection is broken.

@@ -58,7 +58,9 @@ impl Beginning {
         // Listing the files takes longer than a short read.
         let retained_from = stream.retained_from();
         let oldest = if wanted >= retained_from { retained_from } else { stream.first_sequence()? };
-        let must_be_exact = resumes_after.is_some() || has_exact_from(query);
+        // `from=41` and `from=live` name an exact event, but `from=-10` asks for up to the last ten events.
+        let must_be_exact =
+            resumes_after.is_some() || query.from.as_ref().is_some_and(|from| !from.starts_with('-'));
         if must_be_exact && wanted < oldest {
             return Err(gone(app, hosted, wanted, oldest));
         }
@@ -84,12 +86,6 @@ impl Beginning {
         }
         LastEvent { sequence, time, instance: hosted.instance }
     }
-}
-
-/// Whether `from` names an exact first event, as `from=41` and `from=live` do. `from=-10` doesn't: it asks
-/// for up to the last ten events.
-fn has_exact_from(query: &ReadQuery) -> bool {
-    query.from.as_ref().is_some_and(|from| !from.starts_with('-'))
 }
 
 /// Returns the event after which the reader resumes. The header takes precedence over the parameter.

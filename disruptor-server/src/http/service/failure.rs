@@ -42,7 +42,14 @@ fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> Ap
         CallError::Interrupted { reason } => {
             ApiError::later(format!("the request was interrupted: {reason}"))
         }
-        CallError::Recovering => recovering(service),
+        // In an outage, such as a replay after a restart, the service answers no requests at all.
+        CallError::Recovering => match service.outage_reason() {
+            Some(reason) => ApiError::later(reason).code(Code::ServiceRecovering),
+            None => ApiError::later(format!(
+                "the service hasn't caught up: it has only applied the log entries before sequence {}",
+                service.status().processed
+            )),
+        },
         CallError::Closed => {
             ApiError::later(service.outage_reason().unwrap_or_else(|| "the service is restarting".into()))
         }
@@ -51,7 +58,14 @@ fn call_failure(service: &ServiceHost, route: Route<'_>, error: CallError) -> Ap
         // Respond as to a publish on a standby: a 503 with the code `NotLeader`.
         CallError::NotLeader => PublishError::Standby.into(),
         CallError::Failed(failure) => failed(service, &failure),
-        CallError::IdReused { sequence } => reused_key(sequence),
+        CallError::IdReused { sequence } => {
+            let detail = format!(
+                "the Idempotency-Key belongs to call {sequence}, which has a different input or caller"
+            );
+            let help = "that call was accepted, so don't send it again with a new key: repeat its body to \
+                        get its reply, and use a new key only for an additional call";
+            unprocessable(Code::IdempotencyKeyReused, detail).help(help)
+        }
         CallError::Skipped { sequence } => unprocessable(
             Code::CallSkipped,
             format!("this call was skipped at sequence {sequence}, by an operator or because of its output"),
@@ -106,18 +120,6 @@ fn unknown_outcome(reason: &str) -> ApiError {
         .help("repeat the call with the same Idempotency-Key to get its reply")
 }
 
-/// Returns the 503 for a request that the service can't answer before it has applied more of its log.
-fn recovering(service: &ServiceHost) -> ApiError {
-    // In an outage, such as a replay after a restart, the service answers no requests at all.
-    match service.outage_reason() {
-        Some(reason) => ApiError::later(reason).code(Code::ServiceRecovering),
-        None => ApiError::later(format!(
-            "the service hasn't caught up: it has only applied the log entries before sequence {}",
-            service.status().processed
-        )),
-    }
-}
-
 /// Returns the 503 for a service that has failed, with the commands that resolve the failure.
 fn failed(service: &ServiceHost, failure: &Failure) -> ApiError {
     let described = service.describe_failure(failure);
@@ -128,12 +130,4 @@ fn failed(service: &ServiceHost, failure: &Failure) -> ApiError {
     } else {
         failed.code(Code::ServiceFailed)
     }
-}
-
-fn reused_key(sequence: i64) -> ApiError {
-    let detail =
-        format!("the Idempotency-Key belongs to call {sequence}, which has a different input or caller");
-    let help = "that call was accepted, so don't send it again with a new key: repeat its body to get its \
-                reply, and use a new key only for an additional call";
-    unprocessable(Code::IdempotencyKeyReused, detail).help(help)
 }

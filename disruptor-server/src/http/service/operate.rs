@@ -154,15 +154,7 @@ async fn operate(app: &App, pipeline: &str, action: Action) -> Result<Response> 
     // An action is displayed in the past tense, as in "took a snapshot", for the log line below.
     let done = action.to_string();
     let is_snapshot = matches!(action, Action::Snapshot);
-    run_action(app, &service, action).await?;
-    log(format_args!("service `{}`: an operator {done}", service.name));
-    let status = status_after_recovery(app, &service, is_snapshot).await;
-    Ok(json(&status))
-}
-
-/// Runs the action on a thread that may block.
-async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Result {
-    let host = Arc::clone(service);
+    let host = Arc::clone(&service);
     let cluster = app.cluster.clone();
     let run = move || match (action, cluster) {
         // This action lets a service continue although its results differ from the recorded ones. Only a
@@ -172,10 +164,13 @@ async fn run_action(app: &App, service: &Arc<ServiceHost>, action: Action) -> Re
     };
     // `to_http_error` needs a `Route`, and actions have none. So describe their errors like a query's.
     blocking(run).await?.map_err(|error| match error {
-        Error::Unavailable(error) => to_http_error(service, Route::Query(None), error.into()),
-        Error::Failed(error) => to_http_error(service, Route::Query(None), CallError::Failed(error).into()),
+        Error::Unavailable(error) => to_http_error(&service, Route::Query(None), error.into()),
+        Error::Failed(error) => to_http_error(&service, Route::Query(None), CallError::Failed(error).into()),
         error => ApiError::conflict(error.to_string()),
-    })
+    })?;
+    log(format_args!("service `{}`: an operator {done}", service.name));
+    let status = status_after_recovery(app, &service, is_snapshot).await;
+    Ok(json(&status))
 }
 
 /// Waits until the service isn't recovering, and returns its status. Stops waiting after `RECOVERY_TIMEOUT`,

@@ -47,7 +47,17 @@ pub(super) async fn run_queries(
     let mut reserved = None;
     loop {
         let payer = Payer { account, has_reserved: reserved.is_some() };
-        let answers = run_round(app, service, payer, name, identity, bodies, limits).await?;
+        // The wait for the replies needs no timeout here, because the query applies its own, with an
+        // error that names the cause.
+        let query = || service.backend.query(name, bodies, identity, limits, payer);
+        let responding = send_with_retries(app, service, limits.arrived, limits.timeout, query).await?;
+        // `after` is negative unless the service must have processed a sequence before it answers.
+        let waits_for_sequence = limits.after >= 0;
+        let answers = if waits_for_sequence {
+            wait_for_reply_after(app, service, responding, limits.after).await
+        } else {
+            responding.await
+        }?;
         if !answers.list.is_empty() {
             return Ok(answers);
         }
@@ -57,29 +67,6 @@ pub(super) async fn run_queries(
             count_refusal(app);
             return Err(RequestError::NoMemory);
         }
-    }
-}
-
-/// Submits queries, with retries for up to `limits.timeout`, and then waits for the replies. The wait for the
-/// replies needs no timeout here, because the query applies its own, with an error that names the cause.
-async fn run_round(
-    app: &App,
-    service: &ServiceHost,
-    payer: Payer<'_>,
-    name: Option<&str>,
-    identity: Option<&disruptor_service::Caller>,
-    bodies: &[&[u8]],
-    limits: QueryLimits,
-) -> Result<Answers, RequestError> {
-    let query = || service.backend.query(name, bodies, identity, limits, payer);
-    let responding = send_with_retries(app, service, limits.arrived, limits.timeout, query).await?;
-    // `after` is a sequence that the service must have processed before it answers, or negative if there is
-    // none.
-    let waits_for_sequence = limits.after >= 0;
-    if waits_for_sequence {
-        wait_for_reply_after(app, service, responding, limits.after).await
-    } else {
-        responding.await
     }
 }
 

@@ -217,31 +217,18 @@ impl Alerts {
 
     /// Applies the rules about one pipeline: its state, its service, and its inputs, stages and groups.
     fn find_in_pipeline(&self, sample: &Sample, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
-        let status = &sample.status;
+        let pipeline = &sample.status;
         let mut found = Vec::new();
-        found.extend(rules::state(status));
-        found.extend(rules::service(status));
-        if let Some(service) = &status.service {
-            found.extend(services::judge(&status.name, service, overrides, now));
+        found.extend(rules::state(pipeline));
+        found.extend(rules::service(pipeline));
+        if let Some(service) = &pipeline.service {
+            found.extend(services::judge(&pipeline.name, service, overrides, now));
         }
-        for input in &status.inputs {
-            let skipped = self.recent_losses(AlertKind::Input, &status.name, &input.name);
+        for input in &pipeline.inputs {
+            let skipped = self.recent_losses(AlertKind::Input, &pipeline.name, &input.name);
             found.extend(rules::input(input, skipped));
         }
-        self.find_in_stages(sample, overrides, now, &mut found);
-        self.find_in_groups(sample, overrides, now, &mut found);
-        found
-    }
 
-    /// Adds the findings about a pipeline's stages to `found`, which already has those about its service.
-    fn find_in_stages(
-        &self,
-        sample: &Sample,
-        overrides: &AlertOverrides,
-        now: SystemTime,
-        found: &mut Vec<Finding>,
-    ) {
-        let pipeline = &sample.status;
         let limits = with_overrides(sample.limits, overrides);
         for (status, details) in sample.stages() {
             let expired = self.recent_losses(AlertKind::Expired, &pipeline.name, &status.name);
@@ -250,7 +237,10 @@ impl Alerts {
             let Some(tracker) = self.tracker(&pipeline.name, &status.name) else { continue };
             // A service's stage may run one of its effects. If that effect is stuck, `found` already has a
             // more detailed finding about it.
-            if pipeline.service.is_some() && is_found_stuck(found, &status.name) {
+            let is_stuck = |it: &Finding| {
+                it.alert.kind == AlertKind::Stuck && it.alert.stage.as_ref() == Some(&status.name)
+            };
+            if pipeline.service.is_some() && found.iter().any(is_stuck) {
                 continue;
             }
             let recent_dead_letters =
@@ -258,17 +248,7 @@ impl Alerts {
             let stage = Stage { source: pipeline.source, status, details, tracker, recent_dead_letters };
             found.extend(stage.judge(&limits, now));
         }
-    }
 
-    /// Adds the findings about a pipeline's consumer groups to `found`.
-    fn find_in_groups(
-        &self,
-        sample: &Sample,
-        overrides: &AlertOverrides,
-        now: SystemTime,
-        found: &mut Vec<Finding>,
-    ) {
-        let pipeline = &sample.status;
         for group in &pipeline.groups {
             let stage = group.stage_name();
             let limits = with_overrides(groups::limits(group), overrides);
@@ -280,6 +260,7 @@ impl Alerts {
                 found.push(finding.in_stage(&stage));
             }
         }
+        found
     }
 
     /// Returns how many events the input, stage or group `name` has recently lost. `kind` selects the
@@ -308,11 +289,6 @@ impl Alerts {
         alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         alerts
     }
-}
-
-/// Whether one of the findings says that this stage is stuck.
-fn is_found_stuck(found: &[Finding], stage: &str) -> bool {
-    found.iter().any(|it| it.alert.kind == AlertKind::Stuck && it.alert.stage.as_deref() == Some(stage))
 }
 
 /// Adds the findings about the server's resources, the cluster, and the pipelines that take no events.

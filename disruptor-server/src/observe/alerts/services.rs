@@ -40,37 +40,27 @@ pub(super) fn judge(
 fn channel(name: &str, channel: &ServiceChannel, critical_seconds: f64, now: SystemTime) -> Option<Finding> {
     // A channel has a `problem` only while its messages don't flow.
     let problem = channel.problem.as_ref()?;
+    let target = &channel.target;
     let is_stalled = channel.backlog > 0 && channel.stalled >= ALERT_STALL_SECONDS;
     let finding = if channel.state == "halted" {
-        halted_channel(name, &channel.target, problem)
+        let text = format!("The channel to {target} has halted: {problem}");
+        let help = format!(
+            "Restore both services from the same backup. Or make their states agree yourself, and run \
+             `disruptor service resume-channel {name} {target}`."
+        );
+        Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help)
     } else if channel.full || is_stalled {
-        waiting_channel(channel, problem, critical_seconds)
+        let is_critical = channel.full || channel.stalled >= critical_seconds;
+        let consequence = if channel.full { ", so the service refuses calls" } else { "" };
+        let text = format!("Messages wait for {target}{consequence}: {problem}");
+        let help = format!("Check the service {target}. No message is lost.");
+        Finding::new(finding::level(is_critical), AlertKind::NoProgress, text, help)
     } else {
         return None;
     };
     let since = seconds_before(now, channel.stalled);
     // The key tells this alert from those of the service's other channels, so each keeps its start time.
-    Some(finding.with_since(since).with_events(channel.backlog).with_key(&channel.target))
-}
-
-fn halted_channel(name: &str, target: &str, problem: &str) -> Finding {
-    let text = format!("The channel to {target} has halted: {problem}");
-    let help = format!(
-        "Restore both services from the same backup. Or make their states agree yourself, and run `disruptor \
-         service resume-channel {name} {target}`."
-    );
-    Finding::new(AlertLevel::Critical, AlertKind::Halted, text, help)
-}
-
-/// Reports a channel whose messages wait. That is critical if it is full, or has stalled for
-/// `critical_seconds`.
-fn waiting_channel(channel: &ServiceChannel, problem: &str, critical_seconds: f64) -> Finding {
-    let target = &channel.target;
-    let is_critical = channel.full || channel.stalled >= critical_seconds;
-    let consequence = if channel.full { ", so the service refuses calls" } else { "" };
-    let text = format!("Messages wait for {target}{consequence}: {problem}");
-    let help = format!("Check the service {target}. No message is lost.");
-    Finding::new(finding::level(is_critical), AlertKind::NoProgress, text, help)
+    Some(finding.with_since(since).with_events(channel.backlog).with_key(target))
 }
 
 fn seconds_before(now: SystemTime, seconds: f64) -> Option<SystemTime> {

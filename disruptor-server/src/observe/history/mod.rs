@@ -14,7 +14,7 @@ mod store;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use disruptor_api::{GroupStatus, StageStatus};
+use disruptor_api::StageStatus;
 use disruptor_engine::Latency;
 use disruptor_engine::supervise::LatencyHistogram;
 
@@ -90,16 +90,11 @@ impl Track {
         let last_complete_day_step = step / MERGED_POINTS;
         let is_day_up_to_date = self.day.end() == last_complete_day_step;
         if !is_day_up_to_date {
-            self.merge_into_day(last_complete_day_step);
+            let last = last_complete_day_step * MERGED_POINTS;
+            let first = last + 1 - MERGED_POINTS;
+            let merged = Point::merge(self.hour.window(first..=last));
+            self.day.put(last_complete_day_step, merged, DAY_POINTS);
         }
-    }
-
-    /// Adds the daily series' point for `day_step`, by merging the points of the hourly series that it spans.
-    fn merge_into_day(&mut self, day_step: u64) {
-        let last = day_step * MERGED_POINTS;
-        let first = last + 1 - MERGED_POINTS;
-        let merged = Point::merge(self.hour.window(first..=last));
-        self.day.put(day_step, merged, DAY_POINTS);
     }
 
     /// Adds `point`, after filling in its rate and its failures from how much the counters have grown since
@@ -118,14 +113,6 @@ impl Track {
         // If `failures` has decreased, the stage was restarted and has counted from 0 again.
         let failed = counters.failures.checked_sub(last.failures).unwrap_or(counters.failures) as f32;
         self.put(sampling.step, Some(Point { rate, failed, ..point }));
-    }
-
-    /// Adds a group's point.
-    fn record_group(&mut self, sampling: Sampling, group: &GroupStatus) {
-        let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
-        let counters = Counters { events: group.acknowledged, failures: group.dead };
-        // A group's counts survive restarts and failovers, so they needn't have started at zero.
-        self.record(Sampling { needs_baseline: true, ..sampling }, counters, point);
     }
 
     /// Adds a stage's point. `latencies` has all of the stage's latencies so far, if they are measured.
@@ -165,7 +152,14 @@ impl Tracks {
         self.stages.retain(|name, _| groups.contains_key(name) || is_stage(name));
 
         for (name, group) in groups {
-            self.stages.entry(name).or_default().record_group(sampling, group);
+            let point = Point { backlog: rounded(group.waiting as f64), ..Point::default() };
+            let counters = Counters { events: group.acknowledged, failures: group.dead };
+            // A group's counts survive restarts and failovers, so they needn't have started at zero.
+            self.stages.entry(name).or_default().record(
+                Sampling { needs_baseline: true, ..sampling },
+                counters,
+                point,
+            );
         }
         for (stage, details) in sample.stages() {
             let track = self.stages.entry(stage.name.clone()).or_default();
@@ -220,6 +214,7 @@ fn time_of(seconds: u64) -> SystemTime {
 
 #[cfg(test)]
 mod tests {
+
     use disruptor_api::{GroupStatus, PipelineStatus, Span, StageStatus, build};
 
     use super::*;

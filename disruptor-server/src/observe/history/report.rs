@@ -64,12 +64,7 @@ impl Frame {
         let stored_count = self.steps * self.stored_per_step;
         let last_stored = self.first_stored + stored_count - 1;
         let mut stored = series.window(self.first_stored..=last_stored);
-        let mut points = Vec::with_capacity(self.steps as usize);
-        for _ in 0..self.steps {
-            let stored_in_step = stored.by_ref().take(self.stored_per_step as usize);
-            points.push(Point::merge(stored_in_step));
-        }
-        points
+        (0..self.steps).map(|_| Point::merge(stored.by_ref().take(self.stored_per_step as usize))).collect()
     }
 
     /// Returns one point for each step of the response, combined from all stages of a pipeline. It has the

@@ -142,13 +142,8 @@ impl Series {
 
     /// Returns the points of these steps, with `None` for each step outside the series.
     pub(super) fn window(&self, steps: RangeInclusive<u64>) -> impl Iterator<Item = Option<Point>> {
-        let count = (steps.end() + 1).saturating_sub(*steps.start());
-        self.points_from(*steps.start()).take(count as usize)
-    }
-
-    /// Returns an endless iterator over the points from the step `start` on. It yields `None` for each step
-    /// outside the series.
-    fn points_from(&self, start: u64) -> impl Iterator<Item = Option<Point>> {
+        let start = *steps.start();
+        let count = (steps.end() + 1).saturating_sub(start);
         let first_stored = self.end + 1 - self.length;
         let stored = self.runs.iter().flat_map(|run| repeat_n(run.point, run.length as usize));
         // At most one of these two is above 0, depending on whether `start` is before the series or not.
@@ -156,7 +151,7 @@ impl Series {
         let skipped_points = start.saturating_sub(first_stored);
         let padding = repeat_n(None, missing_steps as usize);
         let stored_from_start = stored.skip(skipped_points as usize);
-        padding.chain(stored_from_start).chain(std::iter::repeat(None))
+        padding.chain(stored_from_start).chain(std::iter::repeat(None)).take(count as usize)
     }
 
     /// Rebuilds a series from what [`runs`](Self::runs) returned. `end` is the number of its last step.

@@ -70,7 +70,9 @@ impl Observer {
     /// has the metrics and alerts of the server as a whole.
     fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
         let replicas = self.wanted_replicas(is_wanted);
-        let alerts = self.wanted_alerts(is_wanted, http.is_some());
+        // A scrape never evaluates the alert rules itself.
+        let mut alerts = self.last_alerts();
+        alerts.retain(|alert| alert.pipeline.as_deref().map_or(http.is_some(), is_wanted));
         let samples = self.samples(&self.outages(), is_wanted);
         let disk = lock(&self.disk).clone();
         let mut scrubs = self.scrubs.records();
@@ -99,16 +101,6 @@ impl Observer {
         }
         replicas
     }
-
-    /// Returns the wanted alerts from the last evaluation. A scrape never evaluates the alert rules itself.
-    fn wanted_alerts(&self, is_wanted: &dyn Fn(&str) -> bool, includes_server: bool) -> Vec<Alert> {
-        let mut alerts = self.last_alerts();
-        alerts.retain(|alert| match alert.pipeline.as_deref() {
-            Some(pipeline) => is_wanted(pipeline),
-            None => includes_server,
-        });
-        alerts
-    }
 }
 
 impl Collector for Scrape {
@@ -119,20 +111,23 @@ impl Collector for Scrape {
         self.encode_pipelines(&mut encoder)?;
         self.encode_stages(&mut encoder)?;
         self.encode_services(&mut encoder)?;
-        self.encode_storage(&mut encoder)?;
+        if !self.replicas.is_empty() {
+            write_table(
+                &mut encoder,
+                REPLICAS,
+                self.replicas.iter().map(|it| (labels(&it.pipeline, []), it)),
+            )?;
+        }
+        write_table(
+            &mut encoder,
+            SCRUBS,
+            self.scrubs.iter().map(|(pipeline, record)| (labels(pipeline, []), record)),
+        )?;
         self.encode_alerts(&mut encoder)
     }
 }
 
 impl Scrape {
-    /// Writes the metrics of the replicas, unless there is no replica, and those of the scrubs.
-    fn encode_storage(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        if !self.replicas.is_empty() {
-            write_table(out, REPLICAS, self.replicas.iter().map(|it| (labels(&it.pipeline, []), it)))?;
-        }
-        write_table(out, SCRUBS, self.scrubs.iter().map(|(pipeline, record)| (labels(pipeline, []), record)))
-    }
-
     /// Writes the number of active alerts for each combination of pipeline, stage, kind and level. An alert
     /// without a pipeline or a stage gets an empty value for that label.
     fn encode_alerts(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -176,21 +171,14 @@ impl Scrape {
     }
 
     fn encode_pipelines(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        self.encode_pipeline_info(out)?;
-        self.encode_pipeline_statuses(out)?;
-        self.encode_pipeline_sizes(out)?;
-        self.encode_groups(out)?;
-        self.encode_inputs(out)?;
-        self.encode_idleness(out)
-    }
-
-    fn encode_pipeline_info(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let kinds =
             self.pipelines().map(|it| (labels(&it.name, [("source", &it.source.to_string())]), 1_u64));
-        write_metric(out, "pipeline_info", "Always 1; the label `source` says what runs the pipeline", kinds)
-    }
-
-    fn encode_pipeline_statuses(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        write_metric(
+            out,
+            "pipeline_info",
+            "Always 1; the label `source` says what runs the pipeline",
+            kinds,
+        )?;
         for (name, help, read) in PIPELINES {
             // Omit the counters of a pipeline that isn't open. Prometheus would interpret their value of 0 as
             // a counter reset.
@@ -200,32 +188,23 @@ impl Scrape {
             let values = shown.map(|sample| (labels(&sample.status.name, []), read(&sample.status)));
             write_metric(out, name, help, values)?;
         }
-        Ok(())
-    }
 
-    fn encode_pipeline_sizes(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let sizes = self.pipelines().filter_map(|it| {
             let bytes = self.disk.bytes_by_source.get(&it.name)?;
             Some((labels(&it.name, []), *bytes))
         });
-        write_metric(out, "pipeline_disk_bytes", "Size of the pipeline's directory", sizes)
-    }
+        write_metric(out, "pipeline_disk_bytes", "Size of the pipeline's directory", sizes)?;
 
-    fn encode_groups(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let groups = self.pipelines().flat_map(|pipeline| {
             pipeline.groups.iter().map(|group| (labels(&pipeline.name, [("group", &group.name)]), group))
         });
-        write_table(out, GROUPS, groups)
-    }
+        write_table(out, GROUPS, groups)?;
 
-    fn encode_inputs(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let inputs = self.pipelines().flat_map(|pipeline| {
             pipeline.inputs.iter().map(|input| (labels(&pipeline.name, [("input", &input.name)]), input))
         });
-        write_table(out, INPUTS, inputs)
-    }
+        write_table(out, INPUTS, inputs)?;
 
-    fn encode_idleness(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         // Only a served pipeline can be idle, and that is known only while it is open.
         let served = self.samples.iter().filter(|it| it.status.source.is_served() && !it.is_closed);
         let idle = served.map(|it| (labels(&it.status.name, []), u64::from(it.is_idle)));
@@ -259,7 +238,15 @@ impl Scrape {
             write_metric(out, "service_partition_info", help, partitions)?;
         }
         self.encode_channels(out)?;
-        self.encode_phases(out)
+
+        let phases = self.services().flat_map(|(service, status)| {
+            services::PHASES.map(|phase| {
+                let is_current = status.phase == phase;
+                (labels(service, [("phase", &phase.to_string())]), u64::from(is_current))
+            })
+        });
+        let help = "1 for the service's current phase, and 0 for the other phases";
+        write_metric(out, "service_phase", help, phases)
     }
 
     /// Writes the metrics of channels, or nothing if there is no channel.
@@ -276,17 +263,6 @@ impl Scrape {
         write_table(out, services::CHANNEL_METRICS, channels)
     }
 
-    fn encode_phases(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-        let phases = self.services().flat_map(|(service, status)| {
-            services::PHASES.map(|phase| {
-                let is_current = status.phase == phase;
-                (labels(service, [("phase", &phase.to_string())]), u64::from(is_current))
-            })
-        });
-        let help = "1 for the service's current phase, and 0 for the other phases";
-        write_metric(out, "service_phase", help, phases)
-    }
-
     fn encode_stages(&self, out: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let mut stages = Vec::new();
         for sample in &self.samples {
@@ -301,27 +277,27 @@ impl Scrape {
         }
         let busy = stages.iter().map(|it| (it.labels.clone(), it.status.busy_for.unwrap_or_default()));
         write_metric(out, "stage_busy_seconds", "Time since the stage began its current event", busy)?;
-        encode_outcomes(&stages, out)?;
+        let counted = stages.iter().filter(|stage| stage.has_counts);
+        let outcomes = counted.flat_map(|Stage { labels, status, .. }| {
+            let counts = &status.counts;
+            let label = |outcome: &str| [&labels[..], &[("outcome", outcome.to_owned())]].concat();
+            [
+                (label("passed"), counts.passed),
+                (label("filtered"), counts.filtered),
+                (label("rejected"), counts.rejected),
+                (label("dead"), counts.dead),
+                (label("expired"), counts.expired),
+                (label("uncounted"), counts.uncounted),
+            ]
+        });
+        write_metric(
+            out,
+            "stage_outcomes_total",
+            "Events before the stage's position, by outcome",
+            outcomes,
+        )?;
         encode_latencies(&stages, out)
     }
-}
-
-/// Writes each stage's number of events by outcome. Stages that don't count outcomes are left out.
-fn encode_outcomes(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let counted = stages.iter().filter(|stage| stage.has_counts);
-    let outcomes = counted.flat_map(|Stage { labels, status, .. }| {
-        let counts = &status.counts;
-        let label = |outcome: &str| [&labels[..], &[("outcome", outcome.to_owned())]].concat();
-        [
-            (label("passed"), counts.passed),
-            (label("filtered"), counts.filtered),
-            (label("rejected"), counts.rejected),
-            (label("dead"), counts.dead),
-            (label("expired"), counts.expired),
-            (label("uncounted"), counts.uncounted),
-        ]
-    });
-    write_metric(out, "stage_outcomes_total", "Events before the stage's position, by outcome", outcomes)
 }
 
 fn encode_latencies(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fmt::Result {
