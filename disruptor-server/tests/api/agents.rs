@@ -4,27 +4,26 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use crate::client::{Json, call, get};
+use crate::client::{Json, Requests, local, new_directory};
 use disruptor_engine::{AgentOptions, Context, Engine};
-use disruptor_server::Server;
 
 #[test]
 fn agents_of_the_program_are_listed_and_restarted() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (created, creations) = channel();
     let risk = AgentOptions::new("risk", move || {
         created.send(()).expect("the test waits");
         |_: &u64, _: &mut Context<'_, u64>| Ok(())
     });
     let engine = Arc::new(Engine::<u64>::builder().agent(risk).start().expect("started"));
-    let server = Server::builder().bind("127.0.0.1:0").data(scratch.path()).agents(Arc::clone(&engine));
+    let server = local(scratch.path()).agents(Arc::clone(&engine));
     let server = server.start().expect("started");
-    let agent = || get(server.address(), "/api/v1/agents").expect(200).json()[0].clone();
+    let agent = || server.get("/api/v1/agents").expect(200).json()[0].clone();
     assert_eq!((&agent()["name"], &agent()["state"]), (&"risk".into(), &"running".into()));
     creations.recv_timeout(Duration::from_secs(60)).expect("it was created");
-    call(server.address(), "POST /api/v1/agents/risk/restart", &[], b"").expect(202);
+    server.send("POST /api/v1/agents/risk/restart", b"").expect(202);
     creations.recv_timeout(Duration::from_secs(60)).expect("it was created anew");
-    let missing = call(server.address(), "POST /api/v1/agents/rsk/restart", &[], b"").expect(404);
+    let missing = server.send("POST /api/v1/agents/rsk/restart", b"").expect(404);
     assert!(missing.text().contains("choose from `risk`"), "{}", missing.text());
 
     server.stop(Duration::from_secs(60)).expect("stopped");

@@ -1,33 +1,32 @@
 //! Requests from browsers, sent directly or through a proxy that replaces `Host`.
 
-use disruptor_server::{Role, Server, Token};
+use disruptor_server::{Role, Token};
 
-use crate::client::{EVENTS, call, start};
+use crate::client::{EVENTS, Requests, local, new_directory, start_fresh};
 
 const SAME_ORIGIN: &str = "Sec-Fetch-Site: same-origin";
 
 #[test]
 fn pages_of_an_allowed_origin_can_read_errors_and_use_every_method() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let file = scratch.path().join("config.toml");
     std::fs::write(&file, "server.origins = ['https://shop.example']\n").expect("written");
     let (secret, token) = Token::generate("shop", Role::Read).expect("random");
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data"));
+    let builder = local(scratch.path().join("data"));
     let server = builder.config(&file).token(token).start().expect("started");
     let (origin, token) = ("Origin: https://shop.example", format!("Authorization: BEARER {secret}"));
     for (method, header, status) in [("GET", "Accept: */*", 401), ("POST", &token, 403), ("GET", &token, 404)]
     {
-        let answer =
-            call(server.address(), &format!("{method} {EVENTS}"), &[origin, header], b"").expect(status);
+        let answer = server.call(&format!("{method} {EVENTS}"), &[origin, header], b"").expect(status);
         assert_eq!(answer.header("access-control-allow-origin"), Some("https://shop.example"));
         assert!(answer.header("access-control-expose-headers").is_some_and(|it| it.contains("retry-after")));
     }
     let asks = [origin, "Access-Control-Request-Method: PUT", "Access-Control-Request-Headers: traceparent"];
-    let allowed = call(server.address(), "OPTIONS /api/v1/disruptor/orders", &asks, b"").expect(204);
+    let allowed = server.call("OPTIONS /api/v1/disruptor/orders", &asks, b"").expect(204);
     assert!(allowed.header("access-control-allow-methods").is_some_and(|it| it.contains("PUT")));
     assert_eq!(allowed.header("access-control-allow-headers"), Some("traceparent"));
 
-    let status = |headers: &[&str]| call(server.address(), "GET /api/v1/disruptor", headers, b"");
+    let status = |headers: &[&str]| server.call("GET /api/v1/disruptor", headers, b"");
     status(&[&token, "Origin: https://proxy.example", SAME_ORIGIN]).expect(200);
     let foreign =
         status(&[&token, "Origin: https://other.example", "Sec-Fetch-Site: cross-site"]).expect(403);
@@ -36,9 +35,8 @@ fn pages_of_an_allowed_origin_can_read_errors_and_use_every_method() {
 
 #[test]
 fn without_tokens_only_a_local_proxy_needs_no_configuration_but_the_dashboard_loads_behind_any() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let status = |request: &str, headers: &[&str]| call(server.address(), request, headers, b"1").status;
+    let (_scratch, server) = start_fresh();
+    let status = |request: &str, headers: &[&str]| server.call(request, headers, b"1").status;
     let publish = format!("POST {EVENTS}");
     assert_eq!(status(&publish, &["Origin: http://localhost:81", SAME_ORIGIN]), 200);
     assert_eq!(status(&publish, &["Origin: http://localhost:81", "Sec-Fetch-Site: same-site"]), 403);

@@ -4,19 +4,18 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use crate::client::{Json, call, curl, start};
+use crate::client::{Json, Requests, start_fresh};
 
 #[track_caller]
 fn code(server: SocketAddr, request: &str, headers: &[&str], body: &[u8]) -> (u16, Value) {
-    let response = call(server, request, headers, body);
+    let response = server.call(request, headers, body);
     assert_eq!(response.header("content-type"), Some("application/problem+json"), "{request}");
     (response.status, response.json()["code"].clone())
 }
 
 #[test]
 fn each_kind_of_bad_request_has_its_code() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let large = " ".repeat(3 << 20);
     let cases = [
         ("GET /nothing", "", 404, "route_not_found"),
@@ -51,14 +50,13 @@ fn each_kind_of_bad_request_has_its_code() {
     }
     let foreign = code(server.address(), "GET /health", &["Origin: https://example.com"], b"");
     assert_eq!(foreign, (403, json!("forbidden")));
-    let unknown = call(server.address(), "GET /api/v1/disruptor/oders", &[], b"");
+    let unknown = server.send("GET /api/v1/disruptor/oders", b"");
     assert_eq!(unknown.json()["known"], json!(["orders"]));
 }
 
 #[test]
 fn each_problem_of_a_definition_has_its_code() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let cases: [(&str, &[&str]); 8] = [
         (r#"{"name": "#, &["syntax"]),
         ("size: 8", &["missing_key"]),
@@ -73,7 +71,7 @@ fn each_problem_of_a_definition_has_its_code() {
         ),
     ];
     for (definition, expected) in cases {
-        let validity = curl(server.address(), "/api/v1/validate", definition).expect(200).json();
+        let validity = server.curl("/api/v1/validate", definition).expect(200).json();
         let codes: Vec<_> =
             validity["problems"].as_array().expect("a list").iter().map(|it| &it["code"]).collect();
         assert_eq!(json!(codes), json!(expected), "{validity}");

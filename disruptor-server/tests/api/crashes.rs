@@ -6,13 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use disruptor_server::Server;
 use disruptor_server::pipeline::{Event, Verdict};
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::{Value, json};
 use testkit::{Process, until, within};
 
-use crate::client::{Json, curl, get, try_call};
+use crate::client::{Json, Requests, curl, get, local, new_directory, try_call};
 
 mod service;
 
@@ -60,7 +59,7 @@ fn child() {
             Ok(Verdict::Pass)
         }
     };
-    let mut server = Server::builder().bind("127.0.0.1:0").data(data).stage("obey", make);
+    let mut server = local(data).stage("obey", make);
     if directory.join("service").exists() {
         server = service::add_to(server, &directory);
     }
@@ -86,7 +85,7 @@ fn spawn(directory: &Path) -> Process {
 impl Supervised {
     /// Starts a server, creates a pipeline for each list of events, and then arms the stages.
     fn start(pipelines: &[(&str, &str)]) -> Self {
-        Self::start_in(tempfile::tempdir().expect("a directory"), pipelines)
+        Self::start_in(new_directory(), pipelines)
     }
 
     fn start_in(scratch: tempfile::TempDir, pipelines: &[(&str, &str)]) -> Self {
@@ -95,8 +94,8 @@ impl Supervised {
         let address = server.address().expect("it listens");
         for (name, events) in pipelines {
             let definition = json!({"name": name, "flow": "< journal -> obey >"});
-            curl(address, "/api/v1/disruptor", definition.to_string()).expect(201);
-            curl(address, &format!("/api/v1/disruptor/{name}/events"), events).expect(200);
+            address.curl("/api/v1/disruptor", definition.to_string()).expect(201);
+            address.curl(&format!("/api/v1/disruptor/{name}/events"), events).expect(200);
         }
         server.create("armed");
         server
@@ -216,7 +215,7 @@ fn a_stage_halts_if_it_crashes_on_every_event_or_when_it_starts() {
 #[test]
 fn a_healthy_server_writes_no_markers_and_leaves_no_trace() {
     within("a healthy server writes no markers", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (log, own) = (scratch.path().join(".running"), scratch.path().join(".running"));
         let make = move || {
             let log = own.clone();
@@ -225,10 +224,10 @@ fn a_healthy_server_writes_no_markers_and_leaves_no_trace() {
                 Ok(if is_blank { Verdict::Pass } else { Verdict::Reject("marked".to_owned()) })
             }
         };
-        let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path()).stage("look", make);
+        let builder = local(scratch.path()).stage("look", make);
         let server = builder.start().expect("started");
-        curl(server.address(), "/api/v1/disruptor", r#"{"name": "a", "flow": "< look >"}"#).expect(201);
-        curl(server.address(), "/api/v1/disruptor/a/events?until=look", "1").expect(200);
+        server.curl("/api/v1/disruptor", r#"{"name": "a", "flow": "< look >"}"#).expect(201);
+        server.curl("/api/v1/disruptor/a/events?until=look", "1").expect(200);
         assert_eq!(stage(server.address(), "a")["counts"]["passed"], 1);
         server.stop(testkit::LONG).expect("nobody is busy");
         assert!(!log.exists());

@@ -13,7 +13,7 @@ use disruptor_server::Server;
 use serde_json::{Value, json};
 use testkit::{LONG, until};
 
-use crate::client::{EVENTS, Json, call, curl, get};
+use crate::client::{EVENTS, Json, Requests, new_directory};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 const BLOCK_BYTES: usize = 4_096;
@@ -27,7 +27,7 @@ fn start(scratch: &Path, data: &Path) -> Result<Server, String> {
 }
 
 fn publish_with_key(server: SocketAddr) -> Value {
-    call(server, &format!("POST {EVENTS}"), &["Idempotency-Key: paid"], br#"{"n": 7}"#).json()
+    server.publish(&["Idempotency-Key: paid"], br#"{"n": 7}"#).json()
 }
 
 /// Gives a pipeline every kind of file.
@@ -38,22 +38,22 @@ fn fill(server: SocketAddr, input: &Path) {
         "stages": {"check": {"filter": ".n + 1 > 1"}},
         "inputs": {"lines": {"file": {"path": input}}},
     });
-    curl(server, "/api/v1/disruptor", definition.to_string()).expect(201);
-    until("the input to be read", || get(server, ORDERS).json()["next"] == 2);
+    server.curl("/api/v1/disruptor", definition.to_string()).expect(201);
+    until("the input to be read", || server.get(ORDERS).json()["next"] == 2);
     publish_with_key(server);
     for n in [json!(0), json!("text"), json!(3)] {
         let event = json!({"n": n, "padding": "x".repeat(3_000)});
-        curl(server, &format!("{EVENTS}?key=a&until=check"), event.to_string());
+        server.curl(&format!("{EVENTS}?key=a&until=check"), event.to_string());
     }
-    call(server, &format!("PUT {ORDERS}/groups/work"), &[], b"{}").expect(201);
-    let pulled = curl(server, &format!("{ORDERS}/groups/work/pull?max=2"), "").expect(200).json();
+    server.send(&format!("PUT {ORDERS}/groups/work"), b"{}").expect(201);
+    let pulled = server.curl(&format!("{ORDERS}/groups/work/pull?max=2"), "").expect(200).json();
     let ack = json!({"sequences": [0, 1], "lease": pulled["lease"]});
-    curl(server, &format!("{ORDERS}/groups/work/ack"), ack.to_string()).expect(200);
+    server.curl(&format!("{ORDERS}/groups/work/ack"), ack.to_string()).expect(200);
 }
 
 /// Returns all that clients can find out about the stored data.
 fn observe(server: SocketAddr) -> Value {
-    let read = |path: &str| get(server, &format!("{ORDERS}{path}"));
+    let read = |path: &str| server.get(&format!("{ORDERS}{path}"));
     let pipeline = read("").json();
     let stage = &pipeline["status"]["stages"][0];
     json!({
@@ -136,12 +136,12 @@ fn check(scratch: &Path, change: &Change, expected: &Value) -> Result<bool, Stri
     let mut overview = Value::Null;
     until("the scrub to end, or an alarm", || {
         thread::sleep(Duration::from_millis(100));
-        overview = get(server.address(), "/api/v1/overview").json();
+        overview = server.get("/api/v1/overview").json();
         overview["scrub"]["checked_at"].is_string() || overview["status"] == "critical"
     });
     let report = json!([overview["alerts"], overview["scrub"]]).to_string();
     let found = observe(server.address());
-    let next = curl(server.address(), EVENTS, "{}").json()["sequence"].as_i64();
+    let next = server.curl(EVENTS, "{}").json()["sequence"].as_i64();
     drop(server);
     if next.is_some() && next < expected["bounds"][1].as_i64() {
         return Err(format!("the sequence {next:?} is used again"));
@@ -160,12 +160,12 @@ fn check(scratch: &Path, change: &Change, expected: &Value) -> Result<bool, Stri
 
 #[test]
 fn a_running_server_names_the_segment_in_which_a_bit_has_flipped() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = new_directory();
     let scratch = directory.path();
     let config = json!({"server": {"scrub": {"interval": "1 ms"}}, "pipelines": [{"name": "orders"}]});
     fs::write(scratch.join("server.json"), config.to_string()).expect("written");
     let server = start(scratch, &scratch.join("data")).expect("started");
-    curl(server.address(), EVENTS, "1").expect(200);
+    server.curl(EVENTS, "1").expect(200);
     let segment = scratch.join("data/orders/stream/journal/00000000000000000001.segment");
     let bytes = fs::read(&segment).expect("readable");
     let last = bytes.iter().rposition(|byte| *byte != 0).expect("it has an event");
@@ -173,7 +173,7 @@ fn a_running_server_names_the_segment_in_which_a_bit_has_flipped() {
     file.write_all_at(&[bytes[last] ^ 1], last as u64).expect("written");
     let mut alert = Value::Null;
     until("the alert", || {
-        alert = get(server.address(), "/api/v1/alerts").json()[0].clone();
+        alert = server.get("/api/v1/alerts").json()[0].clone();
         alert["kind"] == "damaged"
     });
     assert!(alert["text"].to_string().contains("00000000000000000001.segment"), "{alert}");
@@ -181,7 +181,7 @@ fn a_running_server_names_the_segment_in_which_a_bit_has_flipped() {
 
 #[test]
 fn after_any_change_of_one_file_a_server_has_all_its_data_or_names_the_file() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = new_directory();
     let scratch = directory.path();
     let data = scratch.join("data");
     fs::write(scratch.join("server.json"), json!({"allow": {"read": [scratch]}}).to_string())

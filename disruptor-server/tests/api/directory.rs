@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use disruptor_server::Server;
 use testkit::until;
 
-use crate::client::{Json, call, start};
+use crate::client::{Json, Requests, local, new_directory, start_fresh};
 
 #[test]
 fn a_second_server_is_refused_until_the_first_has_stopped() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let builder = || Server::builder().bind("127.0.0.1:0").data(scratch.path());
+    let scratch = new_directory();
+    let builder = || local(scratch.path());
     let first = builder().start().expect("it starts");
     let error = builder().start().map(drop).expect_err("the directory is in use").to_string();
     assert!(error.contains("another server is using it"), "{error}");
@@ -21,13 +20,12 @@ fn a_second_server_is_refused_until_the_first_has_stopped() {
 
 #[test]
 fn a_pipeline_whose_files_were_removed_becomes_unavailable() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let publish = || call(server.address(), "POST /api/v1/disruptor/orders/events", &[], b"1").status;
+    let (scratch, server) = start_fresh();
+    let publish = || server.send("POST /api/v1/disruptor/orders/events", b"1").status;
     assert_eq!(publish(), 200);
     // The server may create a file meanwhile.
     until("the removal", || std::fs::remove_dir_all(scratch.path().join("orders")).is_ok());
     assert_eq!((publish(), publish()), (503, 503));
-    let health = call(server.address(), "GET /health", &[], b"").json();
+    let health = server.send("GET /health", b"").json();
     assert_eq!(health["healthy"], false, "{health}");
 }

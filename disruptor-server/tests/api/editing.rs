@@ -6,7 +6,7 @@ use disruptor_server::Server;
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{Json, Response, call, get};
+use crate::client::{Json, Requests, Response, configured_in, local, new_directory};
 use crate::target::Target;
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
@@ -18,9 +18,7 @@ fn start(directory: &std::path::Path) -> (Server, TcpListener) {
     let notify = json!({"url": format!("http://{}/a", allowed[0]), "headers": {"authorization": "hunter2"}});
     let orders = json!({"name": "orders", "stages": {"notify": {"http": notify}}});
     let config = json!({"allow": {"targets": allowed}, "pipelines": [orders]});
-    let file = directory.join("config.json");
-    std::fs::write(&file, config.to_string()).expect("written");
-    let builder = Server::builder().bind("127.0.0.1:0").data(directory.join("data")).config(file);
+    let builder = configured_in(directory, "config.json", config.to_string());
     (builder.start().expect("started"), target)
 }
 
@@ -29,27 +27,26 @@ fn edit(server: &Server, details: &Value, pointer: &str, value: Value) -> Respon
     let mut definition = details["definition"].clone();
     *definition.pointer_mut(pointer).expect("the key exists") = value;
     let request = format!("PUT {ORDERS}?revision={}", details["revision"].as_str().expect("a revision"));
-    call(server.address(), &request, &[], definition.to_string().as_bytes())
+    server.send(&request, definition.to_string())
 }
 
 #[test]
 fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_url() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (server, target) = start(scratch.path());
     let (url, secret) = ("/stages/notify/http/url", "/stages/notify/http/headers/authorization");
     let stored = || {
         let text = std::fs::read_to_string(scratch.path().join("data/orders/pipeline.json")).expect("stored");
         serde_json::from_str::<Value>(&text).expect("JSON").pointer(secret).cloned().expect("a secret")
     };
-    let read = get(server.address(), ORDERS).expect(200).json();
+    let read = server.get(ORDERS).expect(200).json();
     assert_eq!(read["definition"].pointer(secret), Some(&json!("***")));
 
     let other = format!("http://{}/b", target.local_addr().expect("bound"));
     let moved = edit(&server, &read, url, json!(other)).expect(422).json();
     let problem = &moved["problems"][0];
     assert_eq!((&problem["code"], &problem["pointer"]), (&json!("missing_secret"), &json!(secret)));
-    call(server.address(), &format!("PUT {ORDERS}"), &[], read["definition"].to_string().as_bytes())
-        .expect(422);
+    server.send(&format!("PUT {ORDERS}"), read["definition"].to_string()).expect(422);
 
     let changed = edit(&server, &read, "/stages/notify/http/attempts", json!(3)).expect(200).json();
     assert_eq!(stored(), "hunter2");
@@ -60,40 +57,38 @@ fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_url() {
 
 #[test]
 fn only_one_of_several_edits_of_the_same_revision_is_applied() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (server, _target) = &start(scratch.path());
-    let read = &get(server.address(), ORDERS).expect(200).json();
+    let read = &server.get(ORDERS).expect(200).json();
     let attempts = "/stages/notify/http/attempts";
     let statuses = std::thread::scope(|scope| {
         let editors = [1, 2, 3].map(|it| scope.spawn(move || edit(server, read, attempts, json!(it)).status));
         editors.map(|editor| editor.join().expect("a response"))
     });
-    let winner = get(server.address(), ORDERS).expect(200).json()["definition"].pointer(attempts).cloned();
+    let winner = server.get(ORDERS).expect(200).json()["definition"].pointer(attempts).cloned();
     assert_eq!(statuses, [1, 2, 3].map(|it| if winner == Some(json!(it)) { 200 } else { 412 }));
 }
 
 #[test]
 fn a_revision_survives_a_restart_but_not_the_deletion_of_its_pipeline() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = crate::client::start(scratch.path());
-    let read = get(server.address(), ORDERS).expect(200).json();
+    let read = server.get(ORDERS).expect(200).json();
     server.stop(std::time::Duration::from_secs(30)).expect("stopped");
     let server = crate::client::start(scratch.path());
     edit(&server, &read, "/name", json!("orders")).expect(200);
 
-    call(server.address(), &format!("DELETE {ORDERS}"), &[], b"").expect(204);
-    call(server.address(), "POST /api/v1/disruptor", &[], read["definition"].to_string().as_bytes())
-        .expect(201);
+    server.send(&format!("DELETE {ORDERS}"), b"").expect(204);
+    server.send("POST /api/v1/disruptor", read["definition"].to_string()).expect(201);
     let refused = edit(&server, &read, "/name", json!("orders")).expect(412).json();
     assert_eq!(refused["code"], "precondition_failed");
 }
 
 #[test]
 fn a_change_that_drops_a_backlog_or_repeats_events_needs_force() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (server, _target) = start(scratch.path());
-    let request =
-        |line: String, body: &Value| call(server.address(), &line, &[], body.to_string().as_bytes());
+    let request = |line: String, body: &Value| server.send(&line, body.to_string());
     let put = |query: &str, stages: Value| {
         let names: Vec<_> = stages.as_object().expect("stages").keys().cloned().collect();
         let flow = format!("< journal -> {} >", names.join(" -> "));
@@ -128,22 +123,19 @@ fn a_change_that_drops_a_backlog_or_repeats_events_needs_force() {
 
 #[test]
 fn an_edited_configuration_takes_effect_unless_it_would_undo_a_change_or_drop_events() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let orders = |rule: &str| {
         let stages = json!({"check": {"filter": rule}, "keep": {"file": {}}});
         json!({"name": "orders", "flow": "< journal -> check -> keep >", "stages": stages})
     };
     let start = |rule: &str| {
-        let file = scratch.path().join("config.json");
-        std::fs::write(&file, json!({"pipelines": [orders(rule)]}).to_string()).expect("written");
-        Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file).start()
+        configured_in(scratch.path(), "config.json", json!({"pipelines": [orders(rule)]}).to_string()).start()
     };
     let run = |configured: &str, running: &str, requests: &[(&str, &str, Value)]| {
         let server = start(configured).expect("started");
-        assert_eq!(get(server.address(), ORDERS).json()["definition"]["stages"]["check"]["filter"], running);
+        assert_eq!(server.get(ORDERS).json()["definition"]["stages"]["check"]["filter"], running);
         for (method, path, body) in requests {
-            call(server.address(), &format!("{method} {ORDERS}{path}"), &[], body.to_string().as_bytes())
-                .expect(200);
+            server.send(&format!("{method} {ORDERS}{path}"), body.to_string()).expect(200);
         }
         server.stop(testkit::LONG).expect("stopped");
     };
@@ -165,14 +157,12 @@ struct Site {
 
 impl Site {
     fn start(scratch: tempfile::TempDir, config: &Value) -> Self {
-        let file = scratch.path().join("config.json");
-        std::fs::write(&file, config.to_string()).expect("written");
-        let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file);
+        let builder = configured_in(scratch.path(), "config.json", config.to_string());
         Self { server: builder.stream("named").start().expect("started"), scratch }
     }
 
     fn new(config: &Value) -> Self {
-        Self::start(tempfile::tempdir().expect("a directory"), config)
+        Self::start(new_directory(), config)
     }
 
     fn reload(&self, config: &Value) -> Result<(), String> {
@@ -182,15 +172,15 @@ impl Site {
 
     fn send(&self, method: &str, path: &str, body: &Value) -> Response {
         let request = format!("{method} /api/v1/disruptor{path}");
-        call(self.server.address(), &request, &[], body.to_string().as_bytes())
+        self.server.send(&request, body.to_string())
     }
 
     fn definition(&self, name: &str) -> Value {
-        get(self.server.address(), &format!("/api/v1/disruptor/{name}")).json()["definition"].take()
+        self.server.get(&format!("/api/v1/disruptor/{name}")).json()["definition"].take()
     }
 
     fn has_alert(&self, text: &str) -> bool {
-        get(self.server.address(), "/api/v1/alerts").text().contains(text)
+        self.server.get("/api/v1/alerts").text().contains(text)
     }
 }
 
@@ -257,7 +247,7 @@ fn a_stage_holds_its_events_back_while_its_target_is_not_allowed() {
             until("the alert", || site.has_alert("`mail` holds its events back: this server may not call"));
             site.send("POST", "/orders/events?key=a", &json!(event)).expect(200);
             until("the stage to halt", || site.has_alert("mail has halted"));
-            get(site.server.address(), "/health").expect(200);
+            site.server.get("/health").expect(200);
             assert_eq!(target.rest(), []);
         };
         site.reload(&json!({})).expect("reloaded");
@@ -274,7 +264,7 @@ fn a_stage_holds_its_events_back_while_its_target_is_not_allowed() {
 
 #[test]
 fn an_input_waits_while_its_directory_is_not_allowed() {
-    let logs = tempfile::tempdir().expect("a directory");
+    let logs = new_directory();
     let allowed = json!({"allow": {"read": [logs.path()]}});
     let write = |name: &str| std::fs::write(logs.path().join(name), format!("{name:?}\n")).expect("written");
     let events = |site: &Site| site.send("GET", "/logs/events", &Value::Null).text().lines().count();
@@ -302,8 +292,7 @@ fn an_edit_of_only_the_consistency_stops_the_start() {
     let file = scratch.path().join("config.json");
     let config = json!({"pipelines": [{"name": "orders", "consistency": "quorum"}]});
     std::fs::write(&file, config.to_string()).expect("written");
-    let started =
-        Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file).start();
+    let started = local(scratch.path().join("data")).config(file).start();
     let refusal = started.map(drop).expect_err("refused").to_string();
     assert!(refusal.contains("the pipeline is local"), "{refusal}");
 }
@@ -321,9 +310,9 @@ fn a_failed_reload_raises_an_alert_until_one_succeeds() {
 fn the_tag_of_a_read_after_a_stage_covers_only_what_the_stage_has_handled() {
     let site = Site::new(&json!({"pipelines": [{"name": "orders", "stages": {"hide": {"map": "."}}}]}));
     let append_after_read = || {
-        let read = get(site.server.address(), &format!("{ORDERS}/events?after=hide"));
+        let read = site.server.get(&format!("{ORDERS}/events?after=hide"));
         let condition = format!("If-Match: {}", read.header("etag").expect("a tag"));
-        call(site.server.address(), &format!("POST {ORDERS}/events"), &[&condition], b"1").status
+        site.server.call(&format!("POST {ORDERS}/events"), &[&condition], b"1").status
     };
     site.send("POST", "/orders/events?until=hide", &json!(0)).expect(200);
     site.send("POST", "/orders/stop", &json!({})).expect(200);

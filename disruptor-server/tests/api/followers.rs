@@ -8,7 +8,7 @@ use testkit::{LONG, within};
 use tungstenite::stream::MaybeTlsStream;
 use tungstenite::{Message, WebSocket};
 
-use crate::client::{EVENTS, Json, Live, begin, call, curl, get, read_head, start};
+use crate::client::{EVENTS, Json, Live, Requests, begin, local, read_head, start_fresh};
 
 const SERVER_SENT: &str = "Accept: text/event-stream";
 const PIPELINE: &str = "/api/v1/disruptor/orders";
@@ -45,12 +45,11 @@ fn last_event_id(lines: &[String]) -> String {
 
 #[test]
 fn followers_are_told_that_their_pipeline_is_deleted() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
     let (lines, browser, socket) =
         (follow(address, "", &[]), follow(address, "", &[SERVER_SENT]), socket(address, ""));
-    call(address, &format!("DELETE {PIPELINE}"), &[], b"").expect(204);
+    address.send(&format!("DELETE {PIPELINE}"), b"").expect(204);
     assert_eq!(lines.end().json()["code"], "pipeline_replaced");
     let browser = browser.end();
     assert!(browser.text().contains("event: problem\ndata: {\"status\":410"), "{}", browser.text());
@@ -60,38 +59,37 @@ fn followers_are_told_that_their_pipeline_is_deleted() {
 
 #[test]
 fn a_follower_resumes_after_a_change_and_a_restart_but_not_in_another_pipeline() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    curl(server.address(), EVENTS, "[0, 1]").expect(200);
+    let (scratch, server) = start_fresh();
+    server.curl(EVENTS, "[0, 1]").expect(200);
     let mut browser = follow(server.address(), "&from=1", &[SERVER_SENT]);
     let (before, after) = (last_event_id(&browser.lines()), last_event_id(&browser.lines()));
     let (lines, changed) =
         (follow(server.address(), "&from=live", &[]), socket(server.address(), "?from=live"));
-    call(server.address(), &format!("PUT {PIPELINE}"), &[], b"name: orders\nsize: 128").expect(200);
+    server.send(&format!("PUT {PIPELINE}"), b"name: orders\nsize: 128").expect(200);
     assert_eq!(drain(changed), (vec![], 1012));
     let lines = lines.end();
     assert_eq!((lines.text().trim(), lines.header("disruptor-last-event-id")), ("", Some(&after[15..])));
     server.stop(LONG).expect("stopped");
 
-    let server = disruptor_server::Server::builder().bind("127.0.0.1:0").data(scratch.path()).start();
+    let server = local(scratch.path()).start();
     let server = server.expect("started");
     let address = server.address();
-    let resume = |header: &str| call(address, &format!("GET {EVENTS}?bare=true"), &[header], b"");
+    let resume = |header: &str| address.call(&format!("GET {EVENTS}?bare=true"), &[header], b"");
     assert_eq!(
         [resume(&before).text(), resume(&after).text(), resume("Last-Event-ID: 0").text()],
         ["1\n", "", "1\n"]
     );
 
-    call(address, &format!("DELETE {PIPELINE}"), &[], b"").expect(204);
-    curl(address, "/api/v1/disruptor", "name: orders").expect(201);
+    address.send(&format!("DELETE {PIPELINE}"), b"").expect(204);
+    address.curl("/api/v1/disruptor", "name: orders").expect(201);
     resume("Last-Event-ID: 1").expect(410);
     // The new pipeline is shorter than the old pipeline in the first round, and longer in the second.
     for _ in 0..2 {
         for header in [&before, &after] {
             assert_eq!(resume(header).expect(410).json()["code"], "pipeline_replaced");
-            get(address, &format!("{EVENTS}?last_event_id={}", &header[15..])).expect(410);
+            address.get(&format!("{EVENTS}?last_event_id={}", &header[15..])).expect(410);
         }
-        curl(address, EVENTS, "[0, 1, 2]").expect(200);
+        address.curl(EVENTS, "[0, 1, 2]").expect(200);
     }
     resume("Last-Event-ID: ü").expect(400);
     resume(&format!("Last-Event-ID: {}", i64::MAX)).expect(410);
@@ -99,15 +97,14 @@ fn a_follower_resumes_after_a_change_and_a_restart_but_not_in_another_pipeline()
 
 #[test]
 fn a_pipeline_that_is_filled_again_with_routed_events_is_another_one() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
-    curl(address, "/api/v1/disruptor", "name: source").expect(201);
-    curl(address, "/api/v1/disruptor/source/events", "[1, 2, 3]").expect(200);
+    address.curl("/api/v1/disruptor", "name: source").expect(201);
+    address.curl("/api/v1/disruptor/source/events", "[1, 2, 3]").expect(200);
     let route = |stage: &str, when: &str| {
         let definition =
             format!("name: source\nstages: {{{stage}: {{route: {{to: orders, when: '{when}'}}}}}}");
-        call(address, "PUT /api/v1/disruptor/source", &[], definition.as_bytes()).expect(200);
+        address.send("PUT /api/v1/disruptor/source", definition).expect(200);
         follow(address, "&limit=1", &[SERVER_SENT])
             .end()
             .text()
@@ -116,9 +113,9 @@ fn a_pipeline_that_is_filled_again_with_routed_events_is_another_one() {
             .collect::<Vec<_>>()
     };
     let last = last_event_id(&route("all", "true"));
-    call(address, "PUT /api/v1/disruptor/source", &[], b"name: source").expect(200);
-    call(address, &format!("DELETE {PIPELINE}"), &[], b"").expect(204);
-    curl(address, "/api/v1/disruptor", "name: orders").expect(201);
+    address.send("PUT /api/v1/disruptor/source", b"name: source").expect(200);
+    address.send(&format!("DELETE {PIPELINE}"), b"").expect(204);
+    address.curl("/api/v1/disruptor", "name: orders").expect(201);
     let other = last_event_id(&route("some", ". > 1"));
     assert_eq!(last.split('~').next(), other.split('~').next(), "sequence and time are the same");
     assert_eq!([&last, &other].map(|id| follow(address, "", &[id]).status), [410, 200]);
@@ -126,12 +123,11 @@ fn a_pipeline_that_is_filled_again_with_routed_events_is_another_one() {
 
 #[test]
 fn a_browser_that_reconnects_before_its_first_event_misses_none() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     // Run the test twice: on an empty pipeline, and on a pipeline with one event.
     for sequence in 0..2 {
         let id = last_event_id(&follow(server.address(), "&from=live", &[SERVER_SENT]).lines());
-        curl(server.address(), EVENTS, "7").expect(200);
+        server.curl(EVENTS, "7").expect(200);
         let mut browser = follow(server.address(), "&from=live&bare=true", &[SERVER_SENT, &id]);
         assert_eq!(browser.lines()[..2], [format!("id: {sequence}"), "data: 7".to_owned()]);
     }
@@ -139,9 +135,8 @@ fn a_browser_that_reconnects_before_its_first_event_misses_none() {
 
 #[test]
 fn websockets_close_with_a_code() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    curl(server.address(), EVENTS, "[1, 2]").expect(200);
+    let (_scratch, server) = start_fresh();
+    server.curl(EVENTS, "[1, 2]").expect(200);
     assert_eq!(drain(socket(server.address(), "?limit=1&bare=true")), (vec![1.into()], 1000));
     let live = socket(server.address(), "?from=live");
     server.stop(LONG).expect("stopped");
@@ -152,8 +147,7 @@ fn websockets_close_with_a_code() {
 #[ignore = "waits 15 s for a heartbeat"]
 fn quiet_followers_get_heartbeats_that_their_parsers_skip() {
     within("quiet followers get heartbeats", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
+        let (_scratch, server) = start_fresh();
         let address = server.address();
         let (mut lines, mut browser) = (follow(address, "", &[]), follow(address, "", &[SERVER_SENT]));
         let mut socket = socket(address, "");
@@ -168,8 +162,7 @@ fn quiet_followers_get_heartbeats_that_their_parsers_skip() {
 
 #[test]
 fn a_client_that_closes_its_sending_side_gets_its_response_unless_it_follows() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let send = |request: String| {
         let mut stream = TcpStream::connect(server.address()).expect("connected");
         stream.set_read_timeout(Some(LONG)).expect("set");

@@ -5,7 +5,9 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::Duration;
 
-use crate::client::{EVENTS, Json, Live, begin, call, curl, get, read_head, start};
+use crate::client::{
+    EVENTS, Json, Live, Requests, begin, configured_in, local, new_directory, read_head, start, start_fresh,
+};
 use disruptor_server::api::Definition;
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
@@ -15,7 +17,7 @@ const ACKNOWLEDGE: &str = "Accept: application/x-ndjson";
 
 /// Returns the data of all events.
 fn data(server: &Server) -> Vec<Value> {
-    let events = get(server.address(), EVENTS).expect(200).lines();
+    let events = server.get(EVENTS).expect(200).lines();
     let sequences: Vec<_> =
         events.iter().map(|event| event["sequence"].as_u64().expect("a number")).collect();
     assert_eq!(sequences, (0..events.len() as u64).collect::<Vec<_>>());
@@ -24,14 +26,13 @@ fn data(server: &Server) -> Vec<Value> {
 
 #[test]
 fn curl_publishes_an_event_and_another_reads_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let published = curl(server.address(), EVENTS, r#"{"quantity": 5}"#).expect(200);
+    let (scratch, server) = start_fresh();
+    let published = server.curl(EVENTS, r#"{"quantity": 5}"#).expect(200);
     assert_eq!(published.text(), "{\"sequence\":0,\"events\":1}\n");
-    let untyped = curl(server.address(), EVENTS, "sell 5").expect(400);
+    let untyped = server.curl(EVENTS, "sell 5").expect(400);
     assert!(untyped.text().contains("text/plain"), "{untyped:?}");
-    call(server.address(), &format!("POST {EVENTS}"), &["Content-Type: text/plain"], b"sell 5").expect(200);
-    let events = get(server.address(), EVENTS).expect(200).lines();
+    server.publish(&["Content-Type: text/plain"], b"sell 5").expect(200);
+    let events = server.get(EVENTS).expect(200).lines();
     assert_eq!(events[0]["data"], json!({"quantity": 5}));
     assert_eq!((&events[1]["sequence"], &events[1]["data"]), (&json!(1), &json!("sell 5")));
     assert!(events[0]["time"].as_str().expect("a text").ends_with('Z'));
@@ -43,8 +44,7 @@ fn curl_publishes_an_event_and_another_reads_it() {
 
 #[test]
 fn a_connection_takes_requests_of_every_kind_in_turn() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let (stream, idle) = (TcpStream::connect(server.address()), TcpStream::connect(server.address()));
     let (mut stream, mut idle) = (stream.expect("connected"), idle.expect("connected"));
     let publish = |mut stream: &TcpStream, path: &str| {
@@ -72,8 +72,7 @@ fn a_connection_takes_requests_of_every_kind_in_turn() {
 
 #[test]
 fn files_are_published_alike_however_they_were_saved() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let lines = "{\"a\": 1}\r\n{\"a\": \"ü\"}\r\n";
     let utf16: Vec<u8> =
         [0xFF, 0xFE].into_iter().chain(lines.encode_utf16().flat_map(u16::to_le_bytes)).collect();
@@ -85,26 +84,22 @@ fn files_are_published_alike_however_they_were_saved() {
         &utf16,
     ];
     for file in files {
-        let published = curl(server.address(), EVENTS, file).expect(200).json();
+        let published = server.curl(EVENTS, file).expect(200).json();
         assert_eq!(published["events"], 2);
     }
     // Send the files as lines too, except for the array and the input without line breaks.
     for file in [files[0], files[2], files[4]] {
-        assert_eq!(
-            call(server.address(), &format!("POST {EVENTS}"), &[LINES], file).expect(200).json()["events"],
-            2
-        );
+        assert_eq!(server.publish(&[LINES], file).expect(200).json()["events"], 2);
     }
     let expected = [json!({"a": 1}), json!({"a": "ü"})];
     assert!(data(&server).chunks(2).all(|events| events == expected));
-    let latin = curl(server.address(), EVENTS, b"{\"a\": \"\xFC\"}").expect(400).json();
+    let latin = server.curl(EVENTS, b"{\"a\": \"\xFC\"}").expect(400).json();
     assert!(latin["detail"].as_str().expect("a text").contains("UTF-8"), "{latin}");
 }
 
 #[test]
 fn lines_are_acknowledged_as_they_arrive() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let mut stream = TcpStream::connect(server.address()).expect("connected");
     write!(
         stream,
@@ -130,8 +125,7 @@ fn lines_are_acknowledged_as_they_arrive() {
 
 #[test]
 fn a_stream_of_lines_is_told_what_is_stored_when_the_server_stops() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let mut stream = TcpStream::connect(server.address()).expect("connected");
     let head =
         format!("POST {EVENTS} HTTP/1.1\r\nHost: localhost\r\n{LINES}\r\nTransfer-Encoding: chunked\r\n");
@@ -145,8 +139,7 @@ fn a_stream_of_lines_is_told_what_is_stored_when_the_server_stops() {
 
 #[test]
 fn a_client_that_stalls_does_not_make_a_stop_fail() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let mut stream = TcpStream::connect(server.address()).expect("connected");
     let head = format!("POST {EVENTS} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 99999\r\n");
     write!(stream, "{head}Expect: 100-continue\r\n\r\n").expect("sent");
@@ -156,9 +149,8 @@ fn a_client_that_stalls_does_not_make_a_stop_fail() {
 
 #[test]
 fn without_acknowledgements_the_status_tells_whether_all_lines_were_published() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let publish = |lines: &str| call(server.address(), &format!("POST {EVENTS}"), &[LINES], lines.as_bytes());
+    let (_scratch, server) = start_fresh();
+    let publish = |lines: &str| server.publish(&[LINES], lines.as_bytes());
     let many = "{\"quantity\": 5}\n".repeat(30_000);
     assert_eq!(publish(&many).expect(200).json(), json!({"sequence": 29_999, "events": 30_000}));
     let failed = publish("1\n2\n\n{]\n5\n").expect(400).json();
@@ -169,35 +161,31 @@ fn without_acknowledgements_the_status_tells_whether_all_lines_were_published() 
 
 #[test]
 fn a_repeated_request_with_the_same_key_publishes_nothing_twice() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let publish = |body: &str| {
         let headers = ["Idempotency-Key: request-42", "Content-Type: application/json"];
-        call(server.address(), &format!("POST {EVENTS}?key=account-7"), &headers, body.as_bytes())
-            .expect(200)
-            .json()
+        server.call(&format!("POST {EVENTS}?key=account-7"), &headers, body.as_bytes()).expect(200).json()
     };
     let first = publish("[1, 2, 3]");
     assert_eq!(first, json!({"sequence": 2, "events": 3}));
     assert_eq!(publish("[1, 2, 3]"), json!({"sequence": 2, "events": 3, "duplicate": true}));
-    let events = get(server.address(), EVENTS).expect(200).lines();
+    let events = server.get(EVENTS).expect(200).lines();
     assert_eq!(
         (events.len(), &events[1]["id"], &events[1]["key"]),
         (3, &json!("request-42/1"), &json!("account-7"))
     );
     let reserved = ["Idempotency-Key: timer/1"];
-    call(server.address(), &format!("POST {EVENTS}"), &reserved, b"1").expect(400);
+    server.publish(&reserved, b"1").expect(400);
 }
 
 #[test]
 fn readers_follow_and_resume_in_every_format() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
-    curl(address, EVENTS, "[0, 1, 2]").expect(200);
+    address.curl(EVENTS, "[0, 1, 2]").expect(200);
     let mut live = begin(address, &format!("GET {EVENTS}?from=-1&follow=true"), &[], b"");
     assert!(live.lines()[0].contains("\"sequence\":2,"));
-    curl(address, EVENTS, "3").expect(200);
+    address.curl(EVENTS, "3").expect(200);
     assert!(live.lines()[0].ends_with("\"data\":3}"));
 
     let stream = ["Accept: text/event-stream", "Last-Event-ID: 1"];
@@ -207,8 +195,8 @@ fn readers_follow_and_resume_in_every_format() {
     assert_eq!(lines[0], "id: 2");
     assert!(lines[1].starts_with("data: {\"sequence\":2,") && lines[2].is_empty(), "{lines:?}");
 
-    assert_eq!(get(address, &format!("{EVENTS}?from=1&limit=2&bare=true")).expect(200).text(), "1\n2\n");
-    assert_eq!(get(address, &format!("{EVENTS}?from=10")).expect(200).text(), "");
+    assert_eq!(address.get(&format!("{EVENTS}?from=1&limit=2&bare=true")).expect(200).text(), "1\n2\n");
+    assert_eq!(address.get(&format!("{EVENTS}?from=10")).expect(200).text(), "");
     // Readers are disconnected when the server stops, and don't delay the shutdown.
     server.stop(Duration::from_secs(60)).expect("stopped");
     assert_eq!(live.end().body, b"");
@@ -216,31 +204,26 @@ fn readers_follow_and_resume_in_every_format() {
 
 #[test]
 fn a_websocket_gets_each_event_as_a_message() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    curl(server.address(), EVENTS, "[1, 2]").expect(200);
+    let (_scratch, server) = start_fresh();
+    server.curl(EVENTS, "[1, 2]").expect(200);
     let url = format!("ws://{}{EVENTS}", server.address());
     let (mut socket, _) = tungstenite::connect(url).expect("connected");
     let mut next = || -> Value {
         serde_json::from_str(socket.read().expect("a message").to_text().expect("a text")).expect("JSON")
     };
     assert_eq!([next()["data"].clone(), next()["data"].clone()], [json!(1), json!(2)]);
-    curl(server.address(), EVENTS, "3").expect(200);
+    server.curl(EVENTS, "3").expect(200);
     assert_eq!(next()["sequence"], 2);
 }
 
 #[test]
 fn data_stays_data() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let address = server.address();
-    let bytes = |data: &[u8]| {
-        call(address, &format!("POST {EVENTS}"), &["Content-Type: image/png"], data).expect(200)
-    };
+    let (_scratch, server) = start_fresh();
+    let bytes = |data: &[u8]| server.publish(&["Content-Type: image/png"], data).expect(200);
     bytes(b"a\n{\"sequence\":9}");
     bytes(b"\xFF\x00");
     bytes(b"{\"a\":\n1}");
-    curl(address, EVENTS, "{\"a\":\n\"<script>\"}").expect(200);
+    server.curl(EVENTS, "{\"a\":\n\"<script>\"}").expect(200);
     let expected = [
         json!("a\n{\"sequence\":9}"),
         json!({"base64": "/wA="}),
@@ -252,34 +235,33 @@ fn data_stays_data() {
 
 #[test]
 fn pipelines_are_created_once_and_deleted_with_their_events() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let address = server.address();
-    let create = |definition: &str| curl(address, "/api/v1/disruptor", definition);
+    let (_scratch, server) = start_fresh();
+    let create = |definition: &str| server.curl("/api/v1/disruptor", definition);
     let created = create(r#"{"name": "audit"}"#).expect(201);
     assert_eq!(created.header("Location"), Some("/api/v1/disruptor/audit"));
     create("name: audit").expect(200);
     create(r#"{"name": "audit", "size": 1024}"#).expect(409);
     let wrong = create(r#"{"name": "../up", "size": 5}"#).expect(422).json();
     assert_eq!(wrong["problems"].as_array().expect("a list").len(), 2, "{wrong}");
-    let checked = curl(address, "/api/v1/validate", "{\"nmae\": 1}").expect(200).json();
+    let checked = server.curl("/api/v1/validate", "{\"nmae\": 1}").expect(200).json();
     assert_eq!((&checked["valid"], &checked["problems"][0]["line"]), (&json!(false), &json!(1)), "{checked}");
 
     let both = r#"{"orders": [1], "audit": [2, 3]}"#;
-    let published = curl(address, "/api/v1/events/batch", both).expect(200).json();
+    let published = server.curl("/api/v1/events/batch", both).expect(200).json();
     assert_eq!(published["audit"], json!({"sequence": 1, "events": 2}));
-    let batch = curl(address, "/api/v1/disruptor/audit/events/batch", "[4, 5, 6]").expect(200).json();
+    let batch = server.curl("/api/v1/disruptor/audit/events/batch", "[4, 5, 6]").expect(200).json();
     assert_eq!(batch, json!({"sequence": 4, "events": 3}));
-    curl(address, "/api/v1/events/batch", r#"{"orders": [1], "odrers": [1]}"#).expect(404);
+    server.curl("/api/v1/events/batch", r#"{"orders": [1], "odrers": [1]}"#).expect(404);
     assert_eq!(data(&server), [json!(1)], "nothing is published if a pipeline is missing");
 
-    call(address, "DELETE /api/v1/disruptor/audit", &[], b"").expect(204);
-    call(address, "DELETE /api/v1/disruptor/audit", &[], b"").expect(404);
-    let missing = get(address, "/api/v1/disruptor/audit/events").expect(404).json();
+    server.send("DELETE /api/v1/disruptor/audit", b"").expect(204);
+    server.send("DELETE /api/v1/disruptor/audit", b"").expect(404);
+    let missing = server.get("/api/v1/disruptor/audit/events").expect(404).json();
     assert!(missing["help"].as_str().expect("a text").contains("`orders`"), "{missing}");
     create("name: audit").expect(201);
-    assert_eq!(get(address, "/api/v1/disruptor/audit/events").expect(200).text(), "");
-    let names: Vec<_> = get(address, "/api/v1/disruptor")
+    assert_eq!(server.get("/api/v1/disruptor/audit/events").expect(200).text(), "");
+    let names: Vec<_> = server
+        .get("/api/v1/disruptor")
         .json()
         .as_array()
         .expect("a list")
@@ -291,18 +273,17 @@ fn pipelines_are_created_once_and_deleted_with_their_events() {
 
 #[test]
 fn tokens_allow_what_their_role_says() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let tokens =
         [Role::Read, Role::Write, Role::Admin].map(|role| Token::generate("test", role).expect("random"));
-    let mut builder = Server::builder().bind("127.0.0.1:0").data(scratch.path());
+    let mut builder = local(scratch.path());
     for (_, token) in &tokens {
         builder = builder.token(token.clone());
     }
     let server = builder.start().expect("started");
     let bearer = tokens.map(|(secret, _)| format!("Authorization: Bearer {secret}"));
-    let status = |request: &str, headers: &[&str], body: &str| {
-        call(server.address(), request, headers, body.as_bytes()).status
-    };
+    let status =
+        |request: &str, headers: &[&str], body: &str| server.call(request, headers, body.as_bytes()).status;
     let [read, write, admin] = bearer.each_ref().map(|header| header.as_str());
     let create = ("POST /api/v1/disruptor", r#"{"name": "orders"}"#);
     assert_eq!(
@@ -321,12 +302,12 @@ fn tokens_allow_what_their_role_says() {
 
 #[test]
 fn other_machines_and_pages_of_other_sites_are_kept_out() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let open =
         Server::builder().bind("0.0.0.0:0").data(scratch.path()).start().expect_err("no tokens").to_string();
     assert!(open.contains("server.tokens"), "{open}");
     let server = start(scratch.path());
-    let publish = |header: &str| call(server.address(), &format!("POST {EVENTS}"), &[header], b"1").status;
+    let publish = |header: &str| server.publish(&[header], b"1").status;
     assert_eq!(publish("Origin: http://evil.example"), 403);
     assert_eq!(publish("Host: evil.example"), 421);
     assert_eq!(publish(&format!("Origin: http://{}", server.address())), 200);
@@ -334,42 +315,40 @@ fn other_machines_and_pages_of_other_sites_are_kept_out() {
 
 #[test]
 fn pages_of_allowed_origins_can_publish() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let file = scratch.path().join("config.toml");
     let text = "server.origins = ['https://shop.example']\n[[pipelines]]\nname = 'orders'\n";
     std::fs::write(&file, text).expect("written");
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file);
+    let builder = local(scratch.path().join("data")).config(&file);
     let server = builder.start().expect("started");
     let preflight = |origin: &str| {
         let headers = [origin, "Access-Control-Request-Method: POST"];
-        call(server.address(), &format!("OPTIONS {EVENTS}"), &headers, b"")
+        server.call(&format!("OPTIONS {EVENTS}"), &headers, b"")
     };
     let allowed = preflight("Origin: https://shop.example").expect(204);
     assert_eq!(allowed.header("access-control-allow-origin"), Some("https://shop.example"));
     preflight("Origin: https://evil.example").expect(403);
-    let published =
-        call(server.address(), &format!("POST {EVENTS}"), &["Origin: https://shop.example"], b"1");
+    let published = server.publish(&["Origin: https://shop.example"], b"1");
     assert_eq!(published.expect(200).header("access-control-allow-origin"), Some("https://shop.example"));
 }
 
 #[test]
 fn stages_stay_stopped_after_a_restart_until_they_are_started() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut server = start(scratch.path());
+    let (scratch, mut server) = start_fresh();
     let definition = r#"{"name": "sums", "stages": {"check": {"filter": "true"}}}"#;
-    curl(server.address(), "/api/v1/disruptor", definition).expect(201);
+    server.curl("/api/v1/disruptor", definition).expect(201);
     for (action, state) in [("stop", "stopped"), ("start", "running")] {
-        curl(server.address(), &format!("/api/v1/disruptor/sums/{action}"), "").expect(200);
+        server.curl(&format!("/api/v1/disruptor/sums/{action}"), "").expect(200);
         server.stop(Duration::from_secs(30)).expect("stopped");
         server = start(scratch.path());
-        let details = get(server.address(), "/api/v1/disruptor/sums").expect(200).json();
+        let details = server.get("/api/v1/disruptor/sums").expect(200).json();
         assert_eq!(details["status"]["state"], state);
     }
 }
 
 #[test]
 fn a_server_with_a_certificate_speaks_https() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
     let write = |name: &str, text: String| std::fs::write(scratch.path().join(name), text).expect("written");
     write("cert.pem", made.cert.pem());
@@ -378,7 +357,7 @@ fn a_server_with_a_certificate_speaks_https() {
     let tls = format!("[server.tls]\ncertificate = '{place}/cert.pem'\nkey = '{place}/key.pem'\n");
     write("config.toml", tls);
     let file = scratch.path().join("config.toml");
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file);
+    let builder = local(scratch.path().join("data")).config(file);
     let server = builder.start().expect("started");
 
     let mut roots = rustls::RootCertStore::empty();
@@ -400,7 +379,7 @@ fn a_server_with_a_certificate_speaks_https() {
     assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
 
     for (probe, status) in [("/health/live", 204), ("/health/ready", 200)] {
-        assert_eq!(get(server.address(), probe).status, status, "{probe} needs no TLS");
+        assert_eq!(server.get(probe).status, status, "{probe} needs no TLS");
     }
     let plain = testkit::http::connect(server.address()).expect("connected");
     assert!(testkit::http::call_on(&plain, "GET /health", &[], b"").is_err(), "all else does");
@@ -408,9 +387,7 @@ fn a_server_with_a_certificate_speaks_https() {
 
 #[test]
 fn mistakes_in_requests_are_refused_with_cause_and_remedy() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let address = server.address();
+    let (_scratch, server) = start_fresh();
     for (request, headers, body, status) in [
         (format!("POST {EVENTS}?untl=risk"), &[][..], "1", 400),
         (format!("POST {EVENTS}?until=risk"), &[], "1", 404),
@@ -422,7 +399,7 @@ fn mistakes_in_requests_are_refused_with_cause_and_remedy() {
         (format!("PUT {EVENTS}"), &[], "1", 405),
         ("GET /nothing".to_owned(), &[], "", 404),
     ] {
-        let answer = call(address, &request, headers, body.as_bytes()).expect(status);
+        let answer = server.call(&request, headers, body.as_bytes()).expect(status);
         assert_eq!(answer.header("content-type"), Some("application/problem+json"), "{request}");
         assert_eq!(answer.json()["status"], status, "{request}");
     }
@@ -430,32 +407,32 @@ fn mistakes_in_requests_are_refused_with_cause_and_remedy() {
 
 #[test]
 fn a_reload_takes_new_pipelines_and_keeps_the_old_settings_if_the_file_is_wrong() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let file = scratch.path().join("config.toml");
     let write = |text: &str| std::fs::write(&file, text).expect("written");
     write("[[pipelines]]\nname = 'orders'\n");
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file);
+    let builder = local(scratch.path().join("data")).config(&file);
     let server = builder.start().expect("started");
     let mut reader = begin(server.address(), &format!("GET {EVENTS}?follow=true"), &[], b"");
     write("[[pipelines]]\nname = 'orders'\n[[pipelines]]\nname = 'audit'\n");
     server.reload().expect("valid");
-    get(server.address(), "/api/v1/disruptor/audit").expect(200);
+    server.get("/api/v1/disruptor/audit").expect(200);
     write("[[pipelines]]\nnmae = 'orders'\n");
     let error = server.reload().expect_err("a mistake").to_string();
     assert!(error.contains("config.toml:2:1") && error.contains("`name`"), "{error}");
-    curl(server.address(), EVENTS, "1").expect(200);
+    server.curl(EVENTS, "1").expect(200);
     assert_eq!(reader.lines().len(), 1, "the reader stays connected");
 }
 
 #[test]
 fn a_reload_revokes_a_token_although_a_new_pipeline_cannot_be_created() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let file = scratch.path().join("config.json");
     let write = |config: Value| std::fs::write(&file, config.to_string()).expect("written");
     let (old_secret, old_token) = Token::generate("old", Role::Admin).expect("a token");
     let (new_secret, new_token) = Token::generate("new", Role::Admin).expect("a token");
     write(json!({"server": {"tokens": [old_token]}}));
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file);
+    let builder = local(scratch.path().join("data")).config(&file);
     let server = builder.start().expect("started");
     // A file takes the place of the pipeline's directory.
     std::fs::write(scratch.path().join("data/audit"), "").expect("written");
@@ -463,30 +440,28 @@ fn a_reload_revokes_a_token_although_a_new_pipeline_cannot_be_created() {
     server.reload().expect_err("the pipeline can't be created");
     for (secret, status) in [(old_secret, 401), (new_secret, 200)] {
         let header = format!("Authorization: Bearer {secret}");
-        call(server.address(), "GET /api/v1/disruptor", &[&header], b"").expect(status);
+        server.call("GET /api/v1/disruptor", &[&header], b"").expect(status);
     }
 }
 
 #[test]
 fn metrics_and_health_show_each_pipeline() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    curl(server.address(), EVENTS, "[1, 2]").expect(200);
-    let metrics = get(server.address(), "/metrics").expect(200);
+    let (_scratch, server) = start_fresh();
+    server.curl(EVENTS, "[1, 2]").expect(200);
+    let metrics = server.get("/metrics").expect(200);
     assert!(
         metrics.text().contains("disruptor_pipeline_events_total{pipeline=\"orders\"} 2\n"),
         "{}",
         metrics.text()
     );
-    assert_eq!(get(server.address(), "/health").expect(200).json()["healthy"], true);
-    get(server.address(), "/api/v1/disruptor/orders/health").expect(200);
+    assert_eq!(server.get("/health").expect(200).json()["healthy"], true);
+    server.get("/api/v1/disruptor/orders/health").expect(200);
 }
 
 #[test]
 fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    curl(server.address(), "/api/v1/disruptor", "name: audit").expect(201);
+    let (scratch, server) = start_fresh();
+    server.curl("/api/v1/disruptor", "name: audit").expect(201);
     server.stop(Duration::from_secs(60)).expect("stopped");
     // Replace the directory with a file.
     let [stream, aside] = ["orders/stream", "orders/aside"].map(|path| scratch.path().join(path));
@@ -494,43 +469,42 @@ fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
     std::fs::write(&stream, "").expect("written");
 
     let orders = disruptor_api::build!(Definition { name: "orders".to_owned(), ..Definition::default() });
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path()).definition(orders);
+    let builder = local(scratch.path()).definition(orders);
     let server = builder.start().expect("started");
-    curl(server.address(), "/api/v1/disruptor/audit/events", "1").expect(200);
-    let refused = curl(server.address(), EVENTS, "1").expect(503).json();
+    server.curl("/api/v1/disruptor/audit/events", "1").expect(200);
+    let refused = server.curl(EVENTS, "1").expect(503).json();
     assert!(refused["detail"].as_str().expect("a text").contains("stream"), "{refused}");
-    let health = get(server.address(), "/health").expect(503).json();
+    let health = server.get("/health").expect(503).json();
     assert!(health["problems"]["orders"].is_string(), "{health}");
 
     std::fs::remove_file(&stream).expect("removed");
     server.reload().expect("valid");
-    assert!(curl(server.address(), EVENTS, "1").expect(503).text().contains("is missing"));
+    assert!(server.curl(EVENTS, "1").expect(503).text().contains("is missing"));
 
     // Once the cause is fixed, a reload opens the pipeline.
     std::fs::rename(&aside, &stream).expect("moved");
     server.reload().expect("valid");
-    curl(server.address(), EVENTS, "1").expect(200);
-    get(server.address(), "/health").expect(200);
+    server.curl(EVENTS, "1").expect(200);
+    server.get("/health").expect(200);
 }
 
 #[test]
 fn an_event_that_retention_has_removed_is_gone_and_the_answer_has_the_first_that_is_left() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
-    curl(address, "/api/v1/disruptor", r#"{"name": "short", "retention": "1 MiB"}"#).expect(201);
+    address.curl("/api/v1/disruptor", r#"{"name": "short", "retention": "1 MiB"}"#).expect(201);
     let events = "/api/v1/disruptor/short/events";
     let lines = format!("\"{}\"\n", "x".repeat(1000)).repeat(1000);
     let gone = (0..200).find_map(|_| {
-        call(address, &format!("POST {events}"), &[LINES], lines.as_bytes()).expect(200);
-        Some(get(address, &format!("{events}?from=0&limit=1"))).filter(|answer| answer.status != 200)
+        address.call(&format!("POST {events}"), &[LINES], lines.as_bytes()).expect(200);
+        Some(address.get(&format!("{events}?from=0&limit=1"))).filter(|answer| answer.status != 200)
     });
     let gone = gone.expect("200 MB are more than it keeps").expect(410).json();
     let mut first = gone["first"].as_u64().expect("a sequence");
     // Retention runs in the background, and may remove more segments, even after a status was sent. The
     // problem is then the response's only line.
     let next = loop {
-        let line = get(address, &format!("{events}?from={first}&limit=1")).json();
+        let line = address.get(&format!("{events}?from={first}&limit=1")).json();
         if line["status"] != 410 {
             break line;
         }
@@ -543,41 +517,38 @@ fn an_event_that_retention_has_removed_is_gone_and_the_answer_has_the_first_that
 
 #[test]
 fn a_reader_of_whatever_is_retained_gets_no_error_while_retention_removes_events() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
-    curl(address, "/api/v1/disruptor", r#"{"name": "short", "retention": "1 MiB"}"#).expect(201);
+    address.curl("/api/v1/disruptor", r#"{"name": "short", "retention": "1 MiB"}"#).expect(201);
     let events = "/api/v1/disruptor/short/events";
     let lines = format!("\"{}\"\n", "x".repeat(100_000)).repeat(10);
     let publisher = thread::spawn(move || {
         for _ in 0..100 {
-            call(address, &format!("POST {events}"), &[LINES], lines.as_bytes()).expect(200);
+            address.call(&format!("POST {events}"), &[LINES], lines.as_bytes()).expect(200);
         }
     });
     while !publisher.is_finished() {
         for query in ["limit=1", "limit=1&from=-100000", "limit=1&since=2020-01-01T00:00:00Z"] {
-            for line in get(address, &format!("{events}?{query}")).expect(200).lines() {
+            for line in address.get(&format!("{events}?{query}")).expect(200).lines() {
                 assert!(line["sequence"].is_u64(), "{query}: {line}");
             }
         }
     }
     publisher.join().expect("all events are published");
-    let oldest = get(address, &format!("{events}?limit=1")).expect(200).json();
+    let oldest = address.get(&format!("{events}?limit=1")).expect(200).json();
     assert!(oldest["sequence"].as_u64() > Some(0), "retention has removed nothing");
 }
 
 #[test]
 fn a_client_that_sends_too_many_requests_is_told_when_to_come_again() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let file = scratch.path().join("config.toml");
-    std::fs::write(&file, "server.limits.requests_per_second = 1\n").expect("written");
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(&file);
+    let scratch = new_directory();
+    let builder = configured_in(scratch.path(), "config.toml", "server.limits.requests_per_second = 1\n");
     let server = builder.start().expect("started");
     // On a busy machine, each of the first requests may land in a different second.
-    let mut answers = (0..1_000).map(|_| get(server.address(), "/api/v1/version"));
+    let mut answers = (0..1_000).map(|_| server.get("/api/v1/version"));
     let refused = answers.find(|answer| answer.status != 200).expect("there were too many");
     assert_eq!((refused.status, refused.header("retry-after")), (429, Some("1")));
-    assert!((0..100).all(|_| get(server.address(), "/health/live").status == 204), "a probe has no limit");
+    assert!((0..100).all(|_| server.get("/health/live").status == 204), "a probe has no limit");
     let mut posts = (0..1_000).map(|_| testkit::http::call(server.address(), "POST /health/live", &[], b""));
     assert!(posts.any(|answer| answer.status == 429), "other methods check a token, so they have the limit");
 }
@@ -585,8 +556,7 @@ fn a_client_that_sends_too_many_requests_is_told_when_to_come_again() {
 #[test]
 #[ignore = "a stress run"]
 fn a_slow_reader_holds_up_nobody() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     // This reader never reads what the server sends.
     let _slow = begin(server.address(), &format!("GET {EVENTS}?follow=true"), &[], b"");
     let lines = format!("\"{}\"\n", "x".repeat(1000)).repeat(10_000);
@@ -594,53 +564,50 @@ fn a_slow_reader_holds_up_nobody() {
         let address = server.address();
         move || {
             for _ in 0..5 {
-                call(address, &format!("POST {EVENTS}"), &[LINES], lines.as_bytes()).expect(200);
+                address.publish(&[LINES], lines.as_bytes()).expect(200);
             }
         }
     });
     publisher.join().expect("all events are published");
-    assert_eq!(get(server.address(), &format!("{EVENTS}?from=-1")).lines()[0]["sequence"], 49_999);
+    assert_eq!(server.get(&format!("{EVENTS}?from=-1")).lines()[0]["sequence"], 49_999);
     server.stop(Duration::from_secs(60)).expect("the reader doesn't hold up the stop either");
 }
 
 #[test]
 fn stages_shape_what_clients_get() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let definition = "name: flow\nproducers: single\nflow: < journal -> check -> hide >\nstages:\n  check: \
     {filter: .n \
                       > 1}\n  hide: {map: del(.card)}\n";
-    curl(server.address(), "/api/v1/disruptor", definition).expect(201);
+    server.curl("/api/v1/disruptor", definition).expect(201);
     let events = "/api/v1/disruptor/flow/events";
     let outcome = |stage: &str, n: u8| {
         let address = format!("{events}?until={stage}");
-        curl(server.address(), &address, format!("{{\"n\": {n}, \"card\": 7}}")).expect(200).json()["outcome"]
-            .clone()
+        server.curl(&address, format!("{{\"n\": {n}, \"card\": 7}}")).expect(200).json()["outcome"].clone()
     };
     assert_eq!(
         [outcome("hide", 2), outcome("check", 1), outcome("hide", 1)],
         ["handled", "rejected", "withheld"]
     );
-    let seen = get(server.address(), &format!("{events}?after=hide")).expect(200).lines();
+    let seen = server.get(&format!("{events}?after=hide")).expect(200).lines();
     assert_eq!((seen.len(), &seen[0]["data"]), (1, &json!({"n": 2})));
-    let topology = get(server.address(), "/api/v1/disruptor/flow/topology").expect(200).json();
+    let topology = server.get("/api/v1/disruptor/flow/topology").expect(200).json();
     assert_eq!(topology["flow"], "< journal -> check -> hide >");
 
     let wrong = "name: flow\nflow: <\n  journal -> chek >\nstages: {check: {filter: .a}}";
-    let refused = curl(server.address(), "/api/v1/disruptor", wrong).expect(422).json();
+    let refused = server.curl("/api/v1/disruptor", wrong).expect(422).json();
     assert_eq!((&refused["problems"][0]["line"], &refused["help"]), (&json!(3), &json!("write `check`")));
 }
 
 #[test]
 fn a_changed_definition_keeps_events_and_positions() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (scratch, server) = start_fresh();
     let (address, path) = (server.address(), "/api/v1/disruptor/orders");
-    curl(address, EVENTS, r#"{"quantity": 5}"#).expect(200);
-    let change = |definition: &str| call(address, &format!("PUT {path}"), &[], definition.as_bytes());
+    address.curl(EVENTS, r#"{"quantity": 5}"#).expect(200);
+    let change = |definition: &str| address.send(&format!("PUT {path}"), definition);
     let with_stage = r#"{"name": "orders", "stages": {"check": {"filter": ".quantity > 0"}}}"#;
     change(with_stage).expect(200);
-    let published = curl(address, &format!("{EVENTS}?until=check"), r#"{"quantity": 0}"#).expect(200).json();
+    let published = address.curl(&format!("{EVENTS}?until=check"), r#"{"quantity": 0}"#).expect(200).json();
     assert_eq!((&published["sequence"], &published["outcome"]), (&json!(1), &json!("rejected")));
     let changed = change(&with_stage.replace("> 0", ">= 0")).expect(200).json();
     assert_eq!(changed["status"]["stages"][0]["position"], 2, "the stage goes on where it was");
@@ -648,24 +615,24 @@ fn a_changed_definition_keeps_events_and_positions() {
 
     assert!(change(r#"{"name": "other"}"#).expect(422).text().contains("can't be changed"));
     assert!(change(r#"{"name": "orders", "size": 100}"#).expect(422).text().contains("100 slots"));
-    assert_eq!(call(address, "PUT /api/v1/disruptor/none", &[], b"{}").status, 404);
+    assert_eq!(address.send("PUT /api/v1/disruptor/none", b"{}").status, 404);
     server.stop(Duration::from_secs(60)).expect("stopped");
-    let server = Server::builder().bind("127.0.0.1:0").data(scratch.path()).start().expect("started");
+    let server = local(scratch.path()).start().expect("started");
     assert_eq!(
-        get(server.address(), path).expect(200).json()["definition"]["stages"]["check"]["filter"],
+        server.get(path).expect(200).json()["definition"]["stages"]["check"]["filter"],
         ".quantity >= 0"
     );
 }
 
 #[test]
 fn a_broken_definition_on_the_disk_is_reported_with_its_file_and_the_remedy() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     start(scratch.path()).stop(Duration::from_secs(60)).expect("stopped");
     let file = scratch.path().join("orders/pipeline.json");
     std::fs::write(&file, "{\"name\": ").expect("written");
-    let server = Server::builder().bind("127.0.0.1:0").data(scratch.path()).start().expect("started");
-    let health = get(server.address(), "/health").expect(503);
+    let server = local(scratch.path()).start().expect("started");
+    let health = server.get("/health").expect(503);
     assert!(health.text().contains("orders/pipeline.json:1:"), "{}", health.text());
-    let answer = get(server.address(), "/api/v1/disruptor/orders").expect(503).json();
+    let answer = server.get("/api/v1/disruptor/orders").expect(503).json();
     assert!(answer["help"].as_str().is_some_and(|help| help.contains("restore this file")), "{answer}");
 }

@@ -9,18 +9,18 @@ use std::thread;
 use serde_json::{Value, json};
 use testkit::{LONG, until};
 
-use crate::client::{EVENTS, Json, Response, call, curl, get, read_head, start};
+use crate::client::{EVENTS, Json, Requests, Response, read_head, start, start_fresh};
 
 const JSON: &str = "Content-Type: application/json";
 const LINES: &str = "Content-Type: application/x-ndjson";
 const SEVERAL: &str = "/api/v1/events/batch";
 
 fn post(server: SocketAddr, path: &str, key: &str, header: &str, body: &str) -> Response {
-    call(server, &format!("POST {path}"), &[&format!("Idempotency-Key: {key}"), header], body.as_bytes())
+    server.call(&format!("POST {path}"), &[&format!("Idempotency-Key: {key}"), header], body.as_bytes())
 }
 
 fn stored(server: SocketAddr, pipeline: &str) -> Value {
-    get(server, &format!("/api/v1/disruptor/{pipeline}/events?bare=true")).expect(200).lines().into()
+    server.get(&format!("/api/v1/disruptor/{pipeline}/events?bare=true")).expect(200).lines().into()
 }
 
 #[track_caller]
@@ -31,8 +31,7 @@ fn assert_reused(answer: Response) {
 
 #[test]
 fn keys_that_spell_each_others_ids_are_different_keys() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut server = start(scratch.path());
+    let (scratch, mut server) = start_fresh();
     let requests = [
         ("a/2", JSON, "0"),
         ("a", JSON, "[0, 0, 0]"),
@@ -53,14 +52,13 @@ fn keys_that_spell_each_others_ids_are_different_keys() {
         server.stop(LONG).expect("stopped");
         server = start(scratch.path());
     }
-    let events = get(server.address(), EVENTS).lines();
+    let events = server.get(EVENTS).lines();
     assert!(events.iter().all(|event| event.get("version").is_none()), "{events:?}");
 }
 
 #[test]
 fn a_key_with_other_events_is_refused_and_stores_nothing_also_after_a_restart() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut server = start(scratch.path());
+    let (scratch, mut server) = start_fresh();
     let path = format!("{EVENTS}?key=k");
     post(server.address(), &path, "three", JSON, "[1, 2, 3]").expect(200);
     post(server.address(), &path, "lines", LINES, "1\n2\n3\n").expect(200);
@@ -87,10 +85,9 @@ fn a_key_with_other_events_is_refused_and_stores_nothing_also_after_a_restart() 
 
 #[test]
 fn a_retry_completes_a_request_that_was_stored_in_part() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (scratch, server) = start_fresh();
     assert_eq!(post(server.address(), EVENTS, "a", LINES, "1\n2\n{]\n4\n").expect(400).json()["stored"], 2);
-    curl(server.address(), EVENTS, "0").expect(200);
+    server.curl(EVENTS, "0").expect(200);
     server.stop(LONG).expect("stopped");
     let server = start(scratch.path());
     assert_reused(post(server.address(), EVENTS, "a", LINES, "1\n9\n3\n4\n"));
@@ -101,8 +98,7 @@ fn a_retry_completes_a_request_that_was_stored_in_part() {
 
 #[test]
 fn lines_that_are_acknowledged_before_their_end_is_known_have_a_length_too() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let stream = |lines: &str| {
         let mut stream = TcpStream::connect(server.address()).expect("connected");
         let headers = "Accept: application/x-ndjson\r\nIdempotency-Key: a\r\nTransfer-Encoding: chunked";
@@ -124,12 +120,11 @@ fn lines_that_are_acknowledged_before_their_end_is_known_have_a_length_too() {
 
 #[test]
 fn of_racing_requests_with_one_key_one_is_stored_and_nothing_of_the_others() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
     // With this small ring, a request's events are published in several chunks.
     for definition in ["name: small\nsize: 64", "name: left", "name: right"] {
-        curl(address, "/api/v1/disruptor", definition).expect(201);
+        address.curl("/api/v1/disruptor", definition).expect(201);
     }
     let mut expected = json!({"small": [], "left": [], "right": []});
     for round in 0..10 {
@@ -167,8 +162,7 @@ fn of_racing_requests_with_one_key_one_is_stored_and_nothing_of_the_others() {
 
 #[test]
 fn requests_that_cannot_be_made_safe_are_refused_before_anything_is_stored() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
     post(address, EVENTS, "a", JSON, &json!(vec![0; 10_001]).to_string()).expect(413);
     post(address, SEVERAL, "a", JSON, r#"{"orders": [1], "orders": [2]}"#).expect(400);
@@ -176,7 +170,7 @@ fn requests_that_cannot_be_made_safe_are_refused_before_anything_is_stored() {
     post(address, EVENTS, "a", "Idempotency-Part: last", "1").expect(400);
     post(address, EVENTS, "a-0", "Idempotency-Part: first", "1").expect(400);
     post(address, EVENTS, "a", "If-Match: \"0\"", "1").expect(412);
-    call(address, "DELETE /api/v1/disruptor/orders", &["If-Match: \"0\""], b"").expect(412);
+    address.call("DELETE /api/v1/disruptor/orders", &["If-Match: \"0\""], b"").expect(412);
     assert_eq!(stored(address, "orders"), json!([]));
 }
 
@@ -187,14 +181,13 @@ fn events_that_may_be_stored_get_a_503_only_if_their_request_has_a_key() {
         (JSON, 504, "outcome_unknown"),
         (LINES, 504, "outcome_unknown"),
     ] {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
-        curl(server.address(), EVENTS, "1").expect(200);
+        let (scratch, server) = start_fresh();
+        server.curl(EVENTS, "1").expect(200);
         // The next write fails, and the journal can't be opened to find out what it has stored.
         let journal = scratch.path().join("orders/stream/journal");
         until("the removal", || std::fs::remove_dir_all(&journal).is_ok());
         std::fs::write(&journal, "").expect("written");
-        let response = call(server.address(), &format!("POST {EVENTS}"), &[header], b"2\n").expect(status);
+        let response = server.publish(&[header], b"2\n").expect(status);
         assert_eq!(response.json()["code"], code);
         assert_eq!(response.header("retry-after").is_some(), status == 503);
     }
@@ -202,17 +195,16 @@ fn events_that_may_be_stored_get_a_503_only_if_their_request_has_a_key() {
 
 #[test]
 fn a_stored_event_without_a_key_is_acknowledged_if_its_pipeline_closes_before_its_stage_has_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
     let change = |size: u32| {
         let definition = json!({"name": "orders", "size": size, "stages": {"check": {"filter": "true"}}});
-        call(address, "PUT /api/v1/disruptor/orders", &[], definition.to_string().as_bytes()).expect(200);
+        address.send("PUT /api/v1/disruptor/orders", definition.to_string()).expect(200);
     };
     change(256);
-    curl(address, "/api/v1/disruptor/orders/stop", "").expect(200);
+    address.curl("/api/v1/disruptor/orders/stop", "").expect(200);
     let response = thread::scope(|scope| {
-        let publishing = scope.spawn(|| curl(address, &format!("{EVENTS}?until=check&timeout=300"), "1"));
+        let publishing = scope.spawn(|| address.curl(&format!("{EVENTS}?until=check&timeout=300"), "1"));
         until("the event is stored", || stored(address, "orders") == json!([1]));
         change(128);
         publishing.join().expect("answered")

@@ -7,31 +7,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
+use disruptor_server::Builder;
 use disruptor_server::pipeline::{BoxError, Event, Verdict};
-use disruptor_server::{Builder, Server};
 use serde_json::{Value, json};
 use testkit::{LONG, until};
 
-use crate::client::{EVENTS, Json, begin, call, curl, get};
+use crate::client::{EVENTS, Json, Requests, begin, configured_in, new_directory};
 
 const PIPELINES: &str = "/api/v1/disruptor";
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
 /// Returns the settings of a server whose pipelines go idle as soon as they can.
 fn builder(directory: &Path) -> Builder {
-    let config = directory.join("server.toml");
-    fs::write(&config, "server.idle_timeout = \"1ms\"").expect("written");
-    Server::builder().bind("127.0.0.1:0").data(directory.join("data")).config(config)
+    configured_in(directory, "server.toml", "server.idle_timeout = \"1ms\"")
 }
 
 fn create(server: SocketAddr, definition: &Value) {
-    curl(server, PIPELINES, definition.to_string()).expect(201);
+    server.curl(PIPELINES, definition.to_string()).expect(201);
 }
 
 fn is_idle(server: SocketAddr) -> bool {
-    get(server, &format!("{ORDERS}/metrics"))
-        .text()
-        .contains("disruptor_pipeline_idle{pipeline=\"orders\"} 1")
+    server.get(&format!("{ORDERS}/metrics")).text().contains("disruptor_pipeline_idle{pipeline=\"orders\"} 1")
 }
 
 /// Whether a thread of this process has this name. Tests give their stages unique names.
@@ -48,12 +44,12 @@ fn await_idle(server: SocketAddr, stage: &str) {
 }
 
 fn first_stage(server: SocketAddr, pipeline: &str) -> Value {
-    get(server, &format!("{PIPELINES}/{pipeline}")).expect(200).json()["status"]["stages"][0].take()
+    server.get(&format!("{PIPELINES}/{pipeline}")).expect(200).json()["status"]["stages"][0].take()
 }
 
 #[test]
 fn followers_and_idempotency_keys_outlast_idleness() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = builder(scratch.path()).start().expect("started");
     let address = server.address();
     create(address, &json!({"name": "orders", "stages": {"idle_follow": {"filter": ".n > 0"}}}));
@@ -62,14 +58,7 @@ fn followers_and_idempotency_keys_outlast_idleness() {
         tungstenite::connect(format!("ws://{address}{EVENTS}?after=idle_follow")).expect("connected").0;
     for n in 1..4 {
         let (key, body) = (format!("Idempotency-Key: order-{n}"), json!({"n": n}).to_string());
-        let publish = || {
-            call(
-                address,
-                &format!("POST {EVENTS}"),
-                &[&key, "Content-Type: application/json"],
-                body.as_bytes(),
-            )
-        };
+        let publish = || address.publish(&[&key, "Content-Type: application/json"], body.as_bytes());
         await_idle(address, "idle_follow");
         assert_eq!(publish().json()["sequence"], n - 1);
         while !sse.lines().iter().any(|line| line.contains(&body)) {}
@@ -77,16 +66,16 @@ fn followers_and_idempotency_keys_outlast_idleness() {
         await_idle(address, "idle_follow");
         assert_eq!(publish().json()["sequence"], n - 1, "the retry is recognised");
     }
-    assert_eq!(get(address, EVENTS).lines().len(), 3);
+    assert_eq!(address.get(EVENTS).lines().len(), 3);
 }
 
 #[test]
 fn monitoring_shows_an_idle_pipeline_as_running_and_does_not_wake_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = builder(scratch.path()).start().expect("started");
     let address = server.address();
     create(address, &json!({"name": "orders", "stages": {"idle_watch": {"filter": ".n + 1 > 1"}}}));
-    curl(address, &format!("{EVENTS}/batch"), r#"[{"n": 1}, {"n": 0}, {"n": "text"}]"#);
+    address.curl(&format!("{EVENTS}/batch"), r#"[{"n": 1}, {"n": 0}, {"n": "text"}]"#);
     until("the stage to finish", || first_stage(address, "orders")["position"] == 3);
     await_idle(address, "idle_watch");
     // Waking the pipeline would append a record to the journal. So if this file is unchanged afterwards, the
@@ -96,8 +85,8 @@ fn monitoring_shows_an_idle_pipeline_as_running_and_does_not_wake_it() {
     let own = ["", "/health", "/metrics", "/history", "/topology", "/dead", "/events"]
         .map(|it| format!("{ORDERS}{it}"));
     let all = [PIPELINES, "/health", "/metrics", "/api/v1/history", "/api/v1/alerts", "/"].map(str::to_owned);
-    own.iter().chain(&all).for_each(|path| drop(get(address, path).expect(200)));
-    let overview = get(address, "/api/v1/overview").json();
+    own.iter().chain(&all).for_each(|path| drop(address.get(path).expect(200)));
+    let overview = address.get("/api/v1/overview").json();
     let (status, stage) = (&overview["pipelines"][0], &overview["pipelines"][0]["stages"][0]);
     assert_eq!((&status["state"], &status["events"]), (&json!("running"), &json!(3)));
     assert_eq!(["handled", "withheld", "failed", "lag"].map(|key| &stage[key]), [1, 1, 1, 0]);
@@ -109,7 +98,7 @@ fn monitoring_shows_an_idle_pipeline_as_running_and_does_not_wake_it() {
 
 #[test]
 fn a_stage_keeps_its_state_and_resumes_its_retries_while_the_pipeline_is_idle() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (is_down, total) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let shared = (Arc::clone(&is_down), Arc::clone(&total));
     let count = move || {
@@ -131,7 +120,7 @@ fn a_stage_keeps_its_state_and_resumes_its_retries_while_the_pipeline_is_idle() 
     for events in 1..4 {
         await_idle(address, "idle_count");
         is_down.store(events == 2, Ordering::Relaxed);
-        curl(address, &format!("{EVENTS}?until=last"), "{}").expect(200);
+        address.curl(&format!("{EVENTS}?until=last"), "{}").expect(200);
         assert_eq!(total.load(Ordering::Relaxed), events, "the closure was never created again");
     }
     assert_eq!(first_stage(address, "orders")["last_error"], "down");
@@ -139,32 +128,32 @@ fn a_stage_keeps_its_state_and_resumes_its_retries_while_the_pipeline_is_idle() 
 
 #[test]
 fn an_idle_pipeline_can_be_stopped_changed_and_deleted() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = builder(scratch.path()).start().expect("started");
     let address = server.address();
     let definition = |filter| json!({"name": "orders", "stages": {"idle_change": {"filter": filter}}});
     create(address, &definition(".n > 0"));
     await_idle(address, "idle_change");
-    curl(address, &format!("{ORDERS}/stop"), "").expect(200);
-    curl(address, EVENTS, r#"{"n": 1}"#);
+    address.curl(&format!("{ORDERS}/stop"), "").expect(200);
+    address.curl(EVENTS, r#"{"n": 1}"#);
     await_idle(address, "idle_change");
     assert_eq!(first_stage(address, "orders")["lag"], 1);
-    curl(address, &format!("{ORDERS}/start"), "").expect(200);
+    address.curl(&format!("{ORDERS}/start"), "").expect(200);
     until("the backlog to be handled", || first_stage(address, "orders")["handled"] == 1);
     await_idle(address, "idle_change");
-    call(address, &format!("PUT {ORDERS}"), &[], definition(".n > 5").to_string().as_bytes()).expect(200);
-    curl(address, EVENTS, r#"{"n": 2}"#);
+    address.send(&format!("PUT {ORDERS}"), definition(".n > 5").to_string()).expect(200);
+    address.curl(EVENTS, r#"{"n": 2}"#);
     until("the new filter to apply", || first_stage(address, "orders")["withheld"] == 1);
     await_idle(address, "idle_change");
-    call(address, &format!("DELETE {ORDERS}"), &[], b"").expect(204);
+    address.send(&format!("DELETE {ORDERS}"), b"").expect(204);
     create(address, &definition(".n > 0"));
-    assert_eq!(curl(address, EVENTS, r#"{"n": 3}"#).json()["sequence"], 0);
+    assert_eq!(address.curl(EVENTS, r#"{"n": 3}"#).json()["sequence"], 0);
     server.stop(LONG).expect("no stage is busy");
 }
 
 #[test]
 fn routed_events_wake_their_target_however_they_race_with_idleness() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = builder(scratch.path()).start().expect("started");
     let address = server.address();
     create(address, &json!({"name": "copies", "stages": {"check": {"filter": "true"}}}));
@@ -172,10 +161,10 @@ fn routed_events_wake_their_target_however_they_race_with_idleness() {
     let mut random = fastrand::Rng::with_seed(testkit::seed(7));
     for n in 0..80 {
         thread::sleep(Duration::from_micros(random.u64(..2 << (n % 15))));
-        assert_eq!(curl(address, EVENTS, n.to_string()).json()["sequence"], n);
+        assert_eq!(address.curl(EVENTS, n.to_string()).json()["sequence"], n);
     }
     until("all events to be handled", || first_stage(address, "copies")["handled"] == 80);
-    let copies = get(address, &format!("{PIPELINES}/copies/events")).lines();
+    let copies = address.get(&format!("{PIPELINES}/copies/events")).lines();
     assert!(
         copies
             .iter()
@@ -188,7 +177,7 @@ fn routed_events_wake_their_target_however_they_race_with_idleness() {
 #[ignore = "takes several seconds"]
 fn after_a_restart_every_pipeline_is_found_and_handles_its_backlog_unasked() {
     const COUNT: u64 = 50;
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let handled = Arc::new(AtomicU64::new(0));
     let start = || {
         let handled = Arc::clone(&handled);
@@ -204,7 +193,7 @@ fn after_a_restart_every_pipeline_is_found_and_handles_its_backlog_unasked() {
     let server = start();
     for number in 0..COUNT {
         create(server.address(), &json!({"name": format!("p{number:02}")}));
-        curl(server.address(), &format!("{PIPELINES}/p{number:02}/events"), "{}");
+        server.curl(&format!("{PIPELINES}/p{number:02}/events"), "{}");
     }
     server.stop(LONG).expect("no stage is busy");
     for number in 0..COUNT {
@@ -219,8 +208,8 @@ fn after_a_restart_every_pipeline_is_found_and_handles_its_backlog_unasked() {
 
     let server = start();
     let address = server.address();
-    assert_eq!(curl(address, &format!("{PIPELINES}/p49/events"), "{}").json()["sequence"], 1);
-    call(address, &format!("DELETE {PIPELINES}/p48"), &[], b"").expect(204);
-    curl(address, PIPELINES, json!({"name": "p47"}).to_string()).expect(409);
-    assert_eq!(get(address, PIPELINES).json().as_array().map(Vec::len), Some(COUNT as usize - 1));
+    assert_eq!(address.curl(&format!("{PIPELINES}/p49/events"), "{}").json()["sequence"], 1);
+    address.send(&format!("DELETE {PIPELINES}/p48"), b"").expect(204);
+    address.curl(PIPELINES, json!({"name": "p47"}).to_string()).expect(409);
+    assert_eq!(address.get(PIPELINES).json().as_array().map(Vec::len), Some(COUNT as usize - 1));
 }

@@ -11,7 +11,7 @@ use socket2::{Domain, Socket, Type};
 use tempfile::TempDir;
 use testkit::{LONG, until};
 
-use crate::client::{EVENTS, Json, Response, call, curl, get, read_head};
+use crate::client::{EVENTS, Json, Requests, Response, configured_in, local, new_directory, read_head};
 
 const JSON: &str = "Content-Type: application/json";
 const LINES: &str = "Content-Type: application/x-ndjson";
@@ -24,24 +24,24 @@ fn configure(directory: &Path, memory: &str, pipeline: &str) -> disruptor_server
          pipelines:\n- {{name: other, size: 64}}\n- {{name: orders, size: 64, {pipeline}}}\n"
     );
     std::fs::write(&config, text).expect("written");
-    Server::builder().bind("127.0.0.1:0").data(directory.join("data")).config(config)
+    local(directory.join("data")).config(config)
 }
 
 /// Starts a server with the smallest budget. `pipeline` has further keys of the pipeline `orders`.
 fn start(pipeline: &str) -> (TempDir, Server, SocketAddr) {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = configure(scratch.path(), "16 MiB", pipeline).start().expect("started");
     let address = server.address();
     (scratch, server, address)
 }
 
 fn memory(server: SocketAddr) -> Value {
-    get(server, "/api/v1/overview").json()["memory"].take()
+    server.get("/api/v1/overview").json()["memory"].take()
 }
 
 /// Returns the status of the pipeline `orders`.
 fn status(server: SocketAddr) -> Value {
-    get(server, "/api/v1/disruptor/orders").json()["status"].take()
+    server.get("/api/v1/disruptor/orders").json()["status"].take()
 }
 
 fn used(server: SocketAddr, purpose: &str) -> usize {
@@ -60,7 +60,7 @@ fn array(events: usize) -> Vec<u8> {
 }
 
 fn publish(server: SocketAddr, pipeline: &str, media: &str, body: &[u8]) -> Response {
-    call(server, &format!("POST /api/v1/disruptor/{pipeline}/events"), &[media], body)
+    server.call(&format!("POST /api/v1/disruptor/{pipeline}/events"), &[media], body)
 }
 
 /// Connects from the loopback address `127.0.0.HOST`, with a small receive buffer.
@@ -119,7 +119,7 @@ fn a_slow_sender_gives_way_and_never_delays_small_requests() {
         assert_eq!(used(address, "requests"), held, "nobody has needed its memory");
         until("a large request is stored", || publish(address, "other", JSON, &array(8)).status == 200);
         assert_refused(read_head(slow).end());
-        assert!(!get(address, "/metrics").text().contains("disruptor_memory_refused_total 0"));
+        assert!(!address.get("/metrics").text().contains("disruptor_memory_refused_total 0"));
     }
 }
 
@@ -135,16 +135,15 @@ fn a_request_that_can_never_fit_is_refused_at_once() {
         ("/api/v1/events/batch".to_owned(), format!("{{\"orders\": [{tiny}1]}}").into_bytes()),
         (format!("{EVENTS}?format=csv"), table.into_bytes()),
     ] {
-        let answer = call(address, &format!("POST {target}"), &[JSON], &body).expect(413);
+        let answer = address.call(&format!("POST {target}"), &[JSON], &body).expect(413);
         assert!(answer.text().contains("more than 12 MiB of memory"), "{target}: {}", answer.text());
     }
     // These bytes begin a record that is longer than the request.
-    let restore = call(address, "PUT /api/v1/backup/copy", &[], &vec![1; 8 * MIB]).expect(413);
+    let restore = address.send("PUT /api/v1/backup/copy", vec![1; 8 * MIB]).expect(413);
     assert!(restore.text().contains("restore with `--data`"), "{}", restore.text());
     // A parsed definition can need hundreds of times as much memory as its text.
     let tables = format!("x=[{}1]", "{a=1},".repeat(300_000));
-    call(address, "POST /api/v1/validate", &["Content-Type: application/toml"], tables.as_bytes())
-        .expect(413);
+    address.call("POST /api/v1/validate", &["Content-Type: application/toml"], tables.as_bytes()).expect(413);
     assert_eq!(publish(address, "orders", JSON, &array(20)).expect(200).json()["sequence"], 19);
     let lines = format!("{}\n", event(MIB / 2)).repeat(40);
     assert_eq!(publish(address, "orders", LINES, lines.as_bytes()).expect(200).json()["events"], 40);
@@ -153,12 +152,12 @@ fn a_request_that_can_never_fit_is_refused_at_once() {
 #[test]
 #[ignore = "takes several seconds"]
 fn a_client_that_never_reads_a_large_response_loses_its_reservation() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let config = scratch.path().join("server.yaml");
     let text = "server: {memory: 128 MiB, limits: {read_timeout: 2 s}}\n\
                 pipelines: [{name: orders, stages: {field: {map: '.a'}}}]\n";
     std::fs::write(&config, text).expect("written");
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data"));
+    let builder = local(scratch.path().join("data"));
     let server = builder.config(config).start().expect("started");
     let address = server.address();
     publish(address, "orders", JSON, &array(28)).expect(200);
@@ -173,7 +172,7 @@ fn stalled_readers_hold_no_events_and_later_get_every_byte() {
     let (_scratch, _server, address) = start("stages: {same: {map: '.'}}");
     let events = [event(900_000), "1".to_owned(), event(700_000), event(16), event(20_000)];
     for event in &events {
-        call(address, &format!("POST {EVENTS}?until=same"), &[JSON], event.as_bytes()).expect(200);
+        address.call(&format!("POST {EVENTS}?until=same"), &[JSON], event.as_bytes()).expect(200);
     }
     let target = format!("{EVENTS}?bare=true&limit=5");
     let lines = send_head(address, 1, &format!("GET {target}"), "");
@@ -199,12 +198,12 @@ fn stalled_readers_hold_no_events_and_later_get_every_byte() {
 
 #[test]
 fn a_large_response_counts_until_its_client_has_read_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let pipeline = "stages: {fail: {map: 'error(\"no\")'}}";
     let server = configure(scratch.path(), "64 MiB", pipeline).start().expect("started");
     let address = server.address();
     for _ in 0..8 {
-        call(address, &format!("POST {EVENTS}?until=fail"), &[JSON], event(900_000).as_bytes()).expect(200);
+        address.call(&format!("POST {EVENTS}?until=fail"), &[JSON], event(900_000).as_bytes()).expect(200);
     }
     let stalled = read_head(send_head(address, 1, "GET /api/v1/disruptor/orders/dead", ""));
     let reserved = used(address, "requests");
@@ -216,7 +215,7 @@ fn a_large_response_counts_until_its_client_has_read_it() {
 #[cfg(target_os = "linux")]
 #[test]
 fn one_client_cannot_take_all_connections() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = configure(scratch.path(), "16 MiB", "").start().expect("started");
     let mut open = Vec::new();
     let refusal = loop {
@@ -228,26 +227,24 @@ fn one_client_cannot_take_all_connections() {
     };
     assert_refused(refusal);
     assert!((200..400).contains(&open.len()), "{}", open.len());
-    curl(server.address(), EVENTS, "1").expect(200);
+    server.curl(EVENTS, "1").expect(200);
     drop(open);
     until("the connections are released", || used(server.address(), "connections") < MIB);
 }
 
 #[test]
 fn a_server_at_its_limit_of_connections_is_alive_but_not_ready() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let config = scratch.path().join("config.toml");
-    std::fs::write(&config, "server.limits.connections = 1\n").expect("written");
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(config);
+    let scratch = new_directory();
+    let builder = configured_in(scratch.path(), "config.toml", "server.limits.connections = 1\n");
     let server = builder.start().expect("started");
     let _only_connection = TcpStream::connect(server.address()).expect("connected");
     // On a busy machine, a probe can arrive after the server has stopped waiting for it.
     for target in ["/health/live", "/health/live?from=kubelet", "http://localhost/health/live"] {
-        until("a probe to succeed", || get(server.address(), target).status == 204);
+        until("a probe to succeed", || server.get(target).status == 204);
     }
     let two_hosts = ["Host: a", "Host: b"];
     assert_eq!(testkit::http::call(server.address(), "GET /health/live", &two_hosts, b"").status, 503);
-    assert!(get(server.address(), "/health").expect(503).text().contains("too many connections"));
+    assert!(server.get("/health").expect(503).text().contains("too many connections"));
 }
 
 #[test]
@@ -263,14 +260,15 @@ fn inputs_and_idempotency_keys_count_against_the_budget() {
     until("the line is stored and released", || status()["events"] == 1 && used(address, "inputs") == 0);
 
     let body = format!("[{}1]", "1,".repeat(4999));
-    call(address, "POST /api/v1/disruptor/other/events", &[JSON, "Idempotency-Key: a"], body.as_bytes())
+    address
+        .call("POST /api/v1/disruptor/other/events", &[JSON, "Idempotency-Key: a"], body.as_bytes())
         .expect(200);
     assert!(used(address, "ids") > 100_000);
 }
 
 #[test]
 fn an_archive_whose_window_exceeds_the_budget_is_reported() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let path = scratch.path().join("orders.ndjson.zst");
     // A zstd frame with a window of 64 MiB, and one raw block with a line.
     std::fs::write(&path, b"\x28\xb5\x2f\xfd\x00\x80\x11\0\x001\n").expect("written");
@@ -283,9 +281,9 @@ fn an_archive_whose_window_exceeds_the_budget_is_reported() {
 #[test]
 fn the_budget_is_checked_shown_and_reloaded() {
     let (scratch, server, address) = start("");
-    let refused = curl(address, "/api/v1/disruptor", r#"{"name": "huge", "size": 16777216}"#);
+    let refused = address.curl("/api/v1/disruptor", r#"{"name": "huge", "size": 16777216}"#);
     assert!(refused.status >= 400 && refused.text().contains("raise `server.memory`"), "{}", refused.text());
-    let metrics = get(address, "/metrics");
+    let metrics = address.get("/metrics");
     for line in ["disruptor_memory_limit_bytes 16777216", "disruptor_memory_used_bytes{use=\"requests\"} 0"] {
         assert!(metrics.text().lines().any(|it| it == line), "{line}");
     }
@@ -298,10 +296,10 @@ fn the_budget_is_checked_shown_and_reloaded() {
 
 #[test]
 fn a_stored_pipeline_whose_ring_exceeds_the_budget_opens_with_a_smaller_ring() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let create = |address, name: &str| {
+    let scratch = new_directory();
+    let create = |address: SocketAddr, name: &str| {
         let definition = format!(r#"{{"name": "{name}", "size": 262144}}"#);
-        call(address, "POST /api/v1/disruptor", &[JSON], definition.as_bytes())
+        address.call("POST /api/v1/disruptor", &[JSON], definition.as_bytes())
     };
     let server = configure(scratch.path(), "1 GiB", "").start().expect("started");
     create(server.address(), "large").expect(201);
@@ -341,11 +339,10 @@ fn keys_beyond_their_share_move_to_the_disk_and_still_count_after_a_restart() {
     let publish = |server: &Server, tenant: usize, key: usize| {
         let request = format!("POST /api/v1/disruptor/t{tenant}/events");
         let headers = [JSON, &format!("Idempotency-Key: {key}")];
-        call(server.address(), &request, &headers, batch.as_bytes()).expect(200).json()["duplicate"] == true
+        server.call(&request, &headers, batch.as_bytes()).expect(200).json()["duplicate"] == true
     };
     for tenant in 0..TENANTS {
-        curl(server.address(), "/api/v1/disruptor", format!(r#"{{"name": "t{tenant}", "size": 4096}}"#))
-            .expect(201);
+        server.curl("/api/v1/disruptor", format!(r#"{{"name": "t{tenant}", "size": 4096}}"#)).expect(201);
         assert!((0..KEYS).all(|key| !publish(&server, tenant, key)));
     }
     for new_key in [KEYS, KEYS + 1] {

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use disruptor_engine::{AgentOptions, AlertLimits, BoxError, Context, Control, Engine};
 use disruptor_pipeline::disruptor;
+use disruptor_server::Builder;
 use disruptor_server::pipeline::{Event, Stage, Verdict};
-use disruptor_server::{Builder, Server};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{EVENTS, Json, curl, get};
+use crate::client::{EVENTS, Json, Requests, local, new_directory};
 
 fn builder(scratch: &tempfile::TempDir) -> Builder {
-    Server::builder().bind("127.0.0.1:0").data(scratch.path())
+    local(scratch.path())
 }
 
 fn agent(name: &str) -> AgentOptions<u64> {
@@ -24,7 +24,7 @@ fn agent(name: &str) -> AgentOptions<u64> {
 /// Returns the alerts as `LEVEL KIND PIPELINE/STAGE`. Disk alerts are omitted, because the test machine's
 /// disk may be nearly full.
 fn alerts(server: SocketAddr, query: &str) -> Vec<String> {
-    let overview = get(server, &format!("/api/v1/overview?{query}")).expect(200).json();
+    let overview = server.get(&format!("/api/v1/overview?{query}")).expect(200).json();
     let all = overview["alerts"].as_array().expect("a list").iter().filter(|alert| alert["kind"] != "disk");
     let line = |alert: &Value| {
         let text = |field: &str| alert[field].as_str().unwrap_or_default().to_owned();
@@ -34,7 +34,7 @@ fn alerts(server: SocketAddr, query: &str) -> Vec<String> {
 }
 
 fn metric(server: SocketAddr, series: &str) -> Option<f64> {
-    let metrics = get(server, "/metrics").expect(200);
+    let metrics = server.get("/metrics").expect(200);
     metrics.text().lines().find_map(|line| line.strip_prefix(&format!("disruptor_{series} "))?.parse().ok())
 }
 
@@ -44,7 +44,7 @@ fn names(list: &Value) -> Vec<&str> {
 
 #[test]
 fn three_kinds_of_source_appear_alike_and_a_stall_is_blamed_on_its_own_stage() {
-    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Barrier::new(4)));
+    let (scratch, gate) = (new_directory(), Arc::new(Barrier::new(4)));
     let [for_stage, for_agent, for_ring] = [(); 3].map(|()| Arc::clone(&gate));
     let first = AgentOptions::stateless("first", move |_: &u64, _: &mut Context<'_, u64>| {
         for_agent.wait();
@@ -71,8 +71,8 @@ fn three_kinds_of_source_appear_alike_and_a_stall_is_blamed_on_its_own_stage() {
     let address = server.address();
     let orders = r#"{"name": "orders", "flow": "< journal -> first -> second >",
         "stages": {"second": {"filter": "true"}}}"#;
-    curl(address, "/api/v1/disruptor", orders).expect(201);
-    curl(address, EVENTS, "1").expect(200);
+    address.curl("/api/v1/disruptor", orders).expect(201);
+    address.curl(EVENTS, "1").expect(200);
     let _ = engine.publisher().publish(1).expect("published");
     producer.publish(|_| {}).expect("published");
 
@@ -80,8 +80,8 @@ fn three_kinds_of_source_appear_alike_and_a_stall_is_blamed_on_its_own_stage() {
         ["critical stuck agents/first", "critical stuck orders/first", "critical no_progress ticks/first"];
     until("each first stage is critical", || alerts(address, "stuck=0.01") == stalled);
     assert_eq!(alerts(address, "backlog=0&stuck=1000").len(), 6);
-    get(address, "/api/v1/overview?stuk=1").expect(400);
-    get(address, "/api/v1/overview?backlog=-1").expect(400);
+    address.get("/api/v1/overview?stuk=1").expect(400);
+    address.get("/api/v1/overview?backlog=-1").expect(400);
     gate.wait();
 
     for (name, source) in [("orders", "served"), ("agents", "agents"), ("ticks", "monitor")] {
@@ -92,21 +92,21 @@ fn three_kinds_of_source_appear_alike_and_a_stall_is_blamed_on_its_own_stage() {
         let info = format!(r#"pipeline_info{{pipeline="{name}",source="{source}"}}"#);
         assert_eq!(metric(address, &info), Some(1.0));
         let path = format!("/api/v1/disruptor/{name}");
-        get(address, &format!("{path}/health")).expect(200);
-        get(address, &format!("{path}/history")).expect(200);
-        let own = get(address, &format!("{path}/metrics")).expect(200);
+        address.get(&format!("{path}/health")).expect(200);
+        address.get(&format!("{path}/history")).expect(200);
+        let own = address.get(&format!("{path}/metrics")).expect(200);
         let mut samples = own.text().lines().filter(|line| !line.starts_with('#'));
         assert!(samples.all(|line| line.contains(&format!(r#"pipeline="{name}""#))), "{}", own.text());
     }
     assert_eq!(alerts(address, "stuck=0.01"), [""; 0]);
-    let history = || get(address, "/api/v1/disruptor/ticks/history").json();
+    let history = || address.get("/api/v1/disruptor/ticks/history").json();
     until("it has a history", || names(&history()["stages"]) == ["first", "second"]);
-    assert_eq!(names(&get(address, "/api/v1/disruptor").json()), ["orders"]);
+    assert_eq!(names(&address.get("/api/v1/disruptor").json()), ["orders"]);
 }
 
 #[test]
 fn health_and_metrics_report_a_critical_alert_and_the_server_stays_in_the_load_balancer() {
-    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Barrier::new(2)));
+    let (scratch, gate) = (new_directory(), Arc::new(Barrier::new(2)));
     let for_agent = Arc::clone(&gate);
     let risk = AgentOptions::stateless("risk", move |_: &u64, _: &mut Context<'_, u64>| {
         for_agent.wait();
@@ -119,7 +119,7 @@ fn health_and_metrics_report_a_critical_alert_and_the_server_stays_in_the_load_b
     let address = server.address();
     let _ = engine.publisher().publish(1).expect("published");
     // Poll only `/health`. It must turn critical even if no client ever requests the alerts.
-    let health = || get(address, "/health").expect(200).json();
+    let health = || address.get("/health").expect(200).json();
     until("it is critical", || health() == json!({"healthy": true, "problems": {}, "status": "critical"}));
     let alert = r#"alert{pipeline="trades",stage="risk",kind="stuck",level="critical"}"#;
     until("the alert is exported", || metric(address, alert) == Some(1.0));
@@ -133,7 +133,7 @@ fn health_and_metrics_report_a_critical_alert_and_the_server_stays_in_the_load_b
 
 #[test]
 fn a_failed_pipeline_is_critical_until_its_next_run_replaces_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let spawn = || {
         let pipeline =
             disruptor! { event: u64; check(sequence) = |at| assert!(at < 0, "no limit"); < check > };
@@ -143,8 +143,8 @@ fn a_failed_pipeline_is_critical_until_its_next_run_replaces_it() {
     let server = builder(&scratch).monitor("ticks", running.monitor()).start().expect("started");
     producer.publish(|_| {}).expect("published");
     until("it has failed", || alerts(server.address(), "") == ["critical unavailable ticks/"]);
-    assert!(get(server.address(), "/api/v1/disruptor/ticks/health").expect(503).text().contains("no limit"));
-    assert_eq!(get(server.address(), "/health").expect(200).json()["status"], "critical");
+    assert!(server.get("/api/v1/disruptor/ticks/health").expect(503).text().contains("no limit"));
+    assert_eq!(server.get("/health").expect(200).json()["status"], "critical");
     assert!(running.join().is_err());
 
     let (_producer, running) = spawn();
@@ -170,12 +170,11 @@ fn a_stage_that_cannot_load_its_snapshot_is_critical_at_once() {
         }
     }
 
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let start = || builder(&scratch).stage("sum", || Forgetful).start().expect("started");
     let server = start();
-    curl(server.address(), "/api/v1/disruptor", r#"{"name": "orders", "flow": "< journal -> sum >"}"#)
-        .expect(201);
-    curl(server.address(), &format!("{EVENTS}?until=sum"), "1").expect(200);
+    server.curl("/api/v1/disruptor", r#"{"name": "orders", "flow": "< journal -> sum >"}"#).expect(201);
+    server.curl(&format!("{EVENTS}?until=sum"), "1").expect(200);
     server.stop(Duration::from_secs(60)).expect("stopped");
 
     let server = start();
@@ -183,25 +182,25 @@ fn a_stage_that_cannot_load_its_snapshot_is_critical_at_once() {
     until("that is exported", || {
         metric(server.address(), r#"stage_halted{pipeline="orders",stage="sum"}"#) == Some(1.0)
     });
-    until("the cause is named", || get(server.address(), "/api/v1/alerts").text().contains("unknown format"));
+    until("the cause is named", || server.get("/api/v1/alerts").text().contains("unknown format"));
 }
 
 #[test]
 fn a_drained_agent_is_reported_and_cannot_be_restarted() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let engine = Engine::builder().agent(agent("sum")).agent(agent("next").after("sum"));
     let engine = Arc::new(engine.durable(scratch.path().join("engine.data")).start().expect("started"));
     let server = builder(&scratch).agents(Arc::clone(&engine)).start().expect("started");
     let _ = engine.control("sum", Control::Drain).expect("sent");
     let _ = engine.publisher().publish(1).expect("published");
     until("it is reported", || alerts(server.address(), "") == ["warning stopped agents/sum"]);
-    assert!(curl(server.address(), "/api/v1/agents/sum/restart", "").expect(409).text().contains("drained"));
-    curl(server.address(), "/api/v1/agents/next/restart", "").expect(202);
+    assert!(server.curl("/api/v1/agents/sum/restart", "").expect(409).text().contains("drained"));
+    server.curl("/api/v1/agents/next/restart", "").expect(202);
 }
 
 #[test]
 fn names_never_clash() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let engine = Arc::new(Engine::builder().agent(agent("risk")).start().expect("started"));
     let two = builder(&scratch).agents(Arc::clone(&engine)).agents(Arc::clone(&engine));
     let error =
@@ -210,21 +209,22 @@ fn names_never_clash() {
     assert!(error("a\"b").contains("can't be the name"));
 
     let server = two.start().expect("started");
-    curl(server.address(), "/api/v1/disruptor", r#"{"name": "agents"}"#).expect(201);
-    let overview = get(server.address(), "/api/v1/overview").json();
+    server.curl("/api/v1/disruptor", r#"{"name": "agents"}"#).expect(201);
+    let overview = server.get("/api/v1/overview").json();
     assert_eq!(names(&overview["pipelines"]), ["agents", "agents.embedded", "agents-2"]);
-    get(server.address(), "/api/v1/disruptor/agents.embedded/history").expect(200);
+    server.get("/api/v1/disruptor/agents.embedded/history").expect(200);
 }
 
 #[test]
 #[ignore = "takes several seconds"]
 fn metrics_keep_the_classic_format_and_have_latency_outcomes_and_disk_use() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = builder(&scratch).start().expect("started");
     let address = server.address();
-    curl(address, "/api/v1/disruptor", r#"{"name": "orders", "stages": {"check": {"filter": ". > 1"}}}"#)
+    address
+        .curl("/api/v1/disruptor", r#"{"name": "orders", "stages": {"check": {"filter": ". > 1"}}}"#)
         .expect(201);
-    curl(address, EVENTS, "[1, 2, 3]").expect(200);
+    address.curl(EVENTS, "[1, 2, 3]").expect(200);
     let stage = r#"pipeline="orders",stage="check""#;
     let outcome =
         |outcome| metric(address, &format!(r#"stage_outcomes_total{{{stage},outcome="{outcome}"}}"#));
@@ -232,7 +232,7 @@ fn metrics_keep_the_classic_format_and_have_latency_outcomes_and_disk_use() {
     let count = || metric(address, &format!("stage_latency_seconds_count{{{stage}}}"));
     until("a latency is measured", || count() >= Some(1.0));
 
-    let response = get(address, "/metrics").expect(200);
+    let response = address.get("/metrics").expect(200);
     assert_eq!(response.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
     let (mut family, mut buckets) = (("", ""), Vec::new());
     for line in response.text().lines().filter(|line| !line.starts_with("# HELP ")) {
@@ -254,7 +254,7 @@ fn metrics_keep_the_classic_format_and_have_latency_outcomes_and_disk_use() {
     assert!(metric(address, &format!("stage_latency_seconds_sum{{{stage}}}")) > Some(0.0));
     assert!(metric(address, "disk_size_bytes") > metric(address, "disk_free_bytes"));
 
-    let history = || get(address, "/api/v1/disruptor/orders/history").json();
+    let history = || address.get("/api/v1/disruptor/orders/history").json();
     let has_latency =
         || history()["stages"][0]["latency_p99"].as_array().is_some_and(|it| it.iter().any(Value::is_number));
     until("the history has the latency", has_latency);

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use disruptor_api::wire::{Frame, Frames, OK, VERSION};
-use disruptor_server::{Served, Server};
+use disruptor_server::Served;
 use disruptor_service::{Context, disruptor, state_as_json};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -19,7 +19,7 @@ use socket2::{Domain, Socket, Type};
 use testkit::{LONG, Process, until};
 use tungstenite::{Message, WebSocket};
 
-use crate::client::{Json, call, get};
+use crate::client::{Json, call, get, local, new_directory};
 
 const TEST: &str = "overload::no_kind_of_request_takes_the_server_beyond_twice_its_budget";
 const DIRECTORY_VARIABLE: &str = "OVERLOAD_DIRECTORY";
@@ -85,7 +85,7 @@ fn serve(directory: &Path) {
             move |_: &Part, size: &usize| vec![copy.clone(); size / LARGE],
             |parts| parts,
         );
-    let builder = Server::builder().bind("127.0.0.1:0").data(directory.join("data"));
+    let builder = local(directory.join("data"));
     let server = builder.config(directory.join("server.yaml")).service("padder", padder).start();
     println!("\naddress {}", server.as_ref().expect("started").address());
     std::io::stdin().read_to_end(&mut Vec::new()).expect("read");
@@ -254,7 +254,7 @@ fn no_kind_of_request_takes_the_server_beyond_twice_its_budget() {
     if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
         return serve(Path::new(&directory));
     }
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let rig = Rig::start(scratch.path());
     let (count, size) = (DEMAND / LARGE, LARGE.to_string());
     let event = format!("\"{}\"", "x".repeat(LARGE));

@@ -4,14 +4,13 @@
 use std::io::Write;
 use std::net::{Shutdown, SocketAddr, TcpStream};
 
-use disruptor_server::Server;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestError, TestRng, TestRunner};
 use testkit::LONG;
 
-use crate::client::{EVENTS, Json, get, read_head};
+use crate::client::{EVENTS, Json, Requests, local, new_directory, read_head};
 
 const TARGETS: &[&str] = &[
     "/api/v1/disruptor/missing/events",
@@ -113,12 +112,12 @@ fn connect_to_hyper(server: SocketAddr) -> TcpStream {
 
 #[test]
 fn both_paths_respond_and_store_alike() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let config = scratch.path().join("config.toml");
     std::fs::write(&config, "server.limits.max_request = '150 B'\n[[pipelines]]\nname = 'orders'\n")
         .expect("written");
     let [fast, hyper] = ["fast", "hyper"].map(|name| {
-        let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join(name));
+        let builder = local(scratch.path().join(name));
         builder.config(&config).start().expect("started")
     });
     // The servers keep their events, so a failing case can't be shrunk.
@@ -139,7 +138,7 @@ fn both_paths_respond_and_store_alike() {
         panic!("{reason}");
     }
     let [direct, expected] = [fast, hyper].map(|server| {
-        let mut events = get(server.address(), EVENTS).expect(200).lines();
+        let mut events = server.get(EVENTS).expect(200).lines();
         events.iter_mut().for_each(|event| event["time"] = 0.into());
         events
     });

@@ -9,7 +9,7 @@ use disruptor_service::disruptor;
 use serde_json::Value;
 use testkit::until;
 
-use crate::client::{Json, curl};
+use crate::client::{Json, Requests, configured_in, new_directory};
 
 disruptor! {
     struct Probe;
@@ -30,9 +30,7 @@ fn status_of(thread: &str, field: &str) -> String {
 }
 
 fn builder(directory: &Path, config: &str) -> Builder {
-    let file = directory.join("server.toml");
-    fs::write(&file, config).expect("written");
-    let server = Server::builder().bind("127.0.0.1:0").data(directory.join("data")).config(file);
+    let server = configured_in(directory, "server.toml", config);
     server.service("probe", Served::new(Probe {}.service()))
 }
 
@@ -41,7 +39,7 @@ fn start(directory: &Path, keys: &str) -> (Server, String) {
     let server = builder(directory, &format!("[server.services.probe]\n{keys}")).start().expect("started");
     let mut reply = Value::Null;
     until("a reply", || {
-        reply = curl(server.address(), "/api/v1/disruptor/probe/call", "where?").json()["reply"].take();
+        reply = server.curl("/api/v1/disruptor/probe/call", "where?").json()["reply"].take();
         reply.is_string()
     });
     (server, reply.as_str().expect("a text").to_owned())
@@ -52,7 +50,7 @@ fn a_stage_runs_on_the_configured_core() {
     let allowed = status_of(&own_thread(), "Cpus_allowed_list:");
     let cores: Vec<_> = allowed.split([',', '-']).collect();
     for core in [cores[0], cores[cores.len() - 1]] {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (_server, thread) = start(scratch.path(), &format!("cores = {core}"));
         assert_eq!(status_of(&thread, "Cpus_allowed_list:"), core);
     }
@@ -60,12 +58,12 @@ fn a_stage_runs_on_the_configured_core() {
 
 #[test]
 fn an_idle_stage_sleeps_or_spins_as_configured() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (server, thread) = start(scratch.path(), "wait_strategy = 'blocking'");
     until("the stage to sleep", || status_of(&thread, "State:").starts_with('S'));
     drop(server);
 
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (_server, thread) = start(scratch.path(), "wait_strategy = 'busy_spin'");
     // Any strategy that sleeps uses far less than this between two sleeps.
     const SPIN_NANOS: u64 = 30_000_000;
@@ -85,7 +83,7 @@ fn an_idle_stage_sleeps_or_spins_as_configured() {
 
 #[test]
 fn a_start_reports_unknown_services_and_impossible_cores_with_their_lines() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let config = "[server.services]\nprobe.cores = 60000\nprobes.cores = 0\nother.wait_strategy = 'blocking'";
     let builder = builder(scratch.path(), config);
     builder.check().expect("another program or machine may fit the file");

@@ -4,18 +4,17 @@ use std::io::Write;
 
 use serde_json::json;
 
-use crate::client::{EVENTS, Json, call, connect, curl, get, read_head, start, upload};
+use crate::client::{EVENTS, Json, Requests, connect, read_head, start_fresh, upload};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
 #[test]
 fn the_weights_in_accept_choose_the_format() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let media = |request: &str, accept: &str| {
         let headers = [&*format!("Accept: {accept}"), "Content-Type: application/x-ndjson"];
         let body = if request.starts_with("POST") { &b"1\n"[..] } else { b"" };
-        call(server.address(), request, &headers, body).expect(200).header("content-type").map(str::to_owned)
+        server.call(request, &headers, body).expect(200).header("content-type").map(str::to_owned)
     };
     let (read, publish) = (format!("GET {EVENTS}?limit=0"), format!("POST {EVENTS}"));
     for (request, accept, expected) in [
@@ -37,10 +36,9 @@ fn the_weights_in_accept_choose_the_format() {
 
 #[test]
 fn a_read_checks_its_conditions() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let read = |path: &str, headers: &[&str]| call(server.address(), &format!("GET {path}"), headers, b"");
-    let published = curl(server.address(), EVENTS, "[1, 2]").expect(200);
+    let (_scratch, server) = start_fresh();
+    let read = |path: &str, headers: &[&str]| server.call(&format!("GET {path}"), headers, b"");
+    let published = server.curl(EVENTS, "[1, 2]").expect(200);
     let unchanged = read(EVENTS, &["If-None-Match: \"0\", W/\"1\""]).expect(304);
     assert_eq!(
         (unchanged.header("etag"), unchanged.header("vary")),
@@ -64,8 +62,7 @@ fn a_read_checks_its_conditions() {
 
 #[test]
 fn a_client_that_sends_everything_before_it_reads_gets_the_error() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let (publish, lines) = (format!("POST {EVENTS}"), "Content-Type: application/x-ndjson");
     let invalid = upload(server.address(), &publish, &[lines], "1\n{]\n").expect(400);
     assert_eq!((&invalid.json()["stored"], invalid.header("connection")), (&json!(1), Some("close")));
@@ -75,26 +72,24 @@ fn a_client_that_sends_everything_before_it_reads_gets_the_error() {
     upload(server.address(), "POST /api/v1/disruptor", &[], "").expect(413);
     let unknown = upload(server.address(), &publish, &["Content-Encoding: br"], "").expect(415);
     assert_eq!(unknown.header("accept-encoding"), Some("gzip, zstd"));
-    let unmarked = curl(server.address(), EVENTS, b"{\0}\0").expect(415);
+    let unmarked = server.curl(EVENTS, b"{\0}\0").expect(415);
     assert_eq!(unmarked.header("accept-encoding"), None);
 }
 
 #[test]
 fn keys_that_differ_never_become_equal() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     for query in ["key=%FF", "kind=M%FCller", "correlation=%00attributes%1Fa=b"] {
-        curl(server.address(), &format!("{EVENTS}?{query}"), "1").expect(400);
+        server.curl(&format!("{EVENTS}?{query}"), "1").expect(400);
     }
-    curl(server.address(), &format!("{EVENTS}?key=%EF%BF%BD"), "2").expect(200);
-    get(server.address(), &format!("{EVENTS}?key=%FE")).expect(400);
-    assert_eq!(get(server.address(), &format!("{EVENTS}?bare=true")).lines(), [2]);
+    server.curl(&format!("{EVENTS}?key=%EF%BF%BD"), "2").expect(200);
+    server.get(&format!("{EVENTS}?key=%FE")).expect(400);
+    assert_eq!(server.get(&format!("{EVENTS}?bare=true")).lines(), [2]);
 }
 
 #[test]
 fn an_unused_part_gets_a_warning_and_an_unused_safeguard_an_error() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let (definition, publish) = (r#"{"name": "orders"}"#, format!("POST {EVENTS}"));
     for (request, header, body, warning) in [
         (format!("GET {ORDERS}?_=17"), "A: b", "", Some("no parameter `_`")),
@@ -106,27 +101,25 @@ fn an_unused_part_gets_a_warning_and_an_unused_safeguard_an_error() {
         (format!("{publish}?key=a&until=journal&timeout=50"), "Idempotency-Key: a", "1", None),
         (format!("GET {EVENTS}?from=0&ticket=unused"), "Last-Event-ID: 0", "", None),
     ] {
-        let response = call(server.address(), &request, &[header], body.as_bytes()).expect(200);
+        let response = server.call(&request, &[header], body.as_bytes()).expect(200);
         let found = response.header("disruptor-warning");
         assert_eq!(found.is_some(), warning.is_some(), "{request}: {found:?}");
         assert!(found.zip(warning).is_none_or(|(found, part)| found.contains(part)), "{request}: {found:?}");
     }
-    call(server.address(), &format!("DELETE {ORDERS}?dryRun=true"), &[], b"").expect(400);
-    call(server.address(), &format!("PUT {ORDERS}?Revision=a"), &[], definition.as_bytes()).expect(400);
-    call(server.address(), &publish, &["Transfer-Encoding: gzip, chunked"], b"1\r\n1\r\n0\r\n\r\n")
-        .expect(400);
-    assert_eq!(get(server.address(), EVENTS).expect(200).lines().len(), 3);
+    server.send(&format!("DELETE {ORDERS}?dryRun=true"), b"").expect(400);
+    server.send(&format!("PUT {ORDERS}?Revision=a"), definition).expect(400);
+    server.call(&publish, &["Transfer-Encoding: gzip, chunked"], b"1\r\n1\r\n0\r\n\r\n").expect(400);
+    assert_eq!(server.get(EVENTS).expect(200).lines().len(), 3);
 }
 
 #[test]
 fn a_request_with_two_hosts_is_refused_on_both_paths() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     for request in [format!("POST {EVENTS}"), format!("GET {ORDERS}")] {
         let mut stream = connect(server.address()).expect("connected");
         let hosts = "Host: localhost\r\n".repeat(2);
         write!(stream, "{request} HTTP/1.1\r\n{hosts}Content-Length: 1\r\n\r\n1").expect("sent");
         read_head(stream).end().expect(400);
     }
-    assert_eq!(get(server.address(), &format!("{EVENTS}?limit=1")).text(), "");
+    assert_eq!(server.get(&format!("{EVENTS}?limit=1")).text(), "");
 }

@@ -8,7 +8,7 @@ use testkit::within;
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::client::{EVENTS, Json, curl, get, start};
+use crate::client::{EVENTS, Json, Requests, local, new_directory, start, start_fresh};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -23,9 +23,8 @@ fn in_each_runtime(test: impl AsyncFn() + Send + 'static) {
 #[test]
 fn a_server_starts_reloads_stops_and_is_dropped_inside_a_runtime() {
     in_each_runtime(async || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
-        curl(server.address(), EVENTS, "1").expect(200);
+        let (scratch, server) = start_fresh();
+        server.curl(EVENTS, "1").expect(200);
         server.reload().expect("reloaded");
         // A server that fails to start also drops its own runtime, which must not panic inside this one.
         let taken = Server::builder().bind(server.address().to_string()).data(scratch.path()).start();
@@ -33,7 +32,7 @@ fn a_server_starts_reloads_stops_and_is_dropped_inside_a_runtime() {
         server.stop(TIMEOUT).expect("stopped");
 
         let server = start(scratch.path());
-        assert_eq!(get(server.address(), EVENTS).lines().len(), 1);
+        assert_eq!(server.get(EVENTS).lines().len(), 1);
         drop(server);
     });
 }
@@ -41,9 +40,9 @@ fn a_server_starts_reloads_stops_and_is_dropped_inside_a_runtime() {
 #[test]
 fn an_awaited_stop_lets_a_stage_finish_that_waits_for_a_task() {
     in_each_runtime(async || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (ask, mut questions) = mpsc::unbounded_channel();
-        let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path()).stage("ask", move || {
+        let builder = local(scratch.path()).stage("ask", move || {
             let ask = ask.clone();
             move |_: &Event<'_>| {
                 let (reply, verdict) = oneshot::channel::<Verdict>();
@@ -53,8 +52,8 @@ fn an_awaited_stop_lets_a_stage_finish_that_waits_for_a_task() {
         });
         let server = builder.start_async().await.expect("started");
         let definition = r#"{"name": "orders", "flow": "< journal -> ask >"}"#;
-        curl(server.address(), "/api/v1/disruptor", definition).expect(201);
-        curl(server.address(), EVENTS, "1").expect(200);
+        server.curl("/api/v1/disruptor", definition).expect(201);
+        server.curl(EVENTS, "1").expect(200);
         let reply = questions.recv().await.expect("the stage asks");
         // `stop_async` is polled first, so the stage gets its reply only if the shutdown doesn't block this
         // thread.
@@ -67,7 +66,7 @@ fn an_awaited_stop_lets_a_stage_finish_that_waits_for_a_task() {
 #[test]
 fn examples_run_inside_a_runtime() {
     in_each_runtime(async || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let file = scratch.path().join("orders.yaml");
         let text = "name: orders\nstages: {check: {filter: '. > 0'}}\n\
                     examples: [{given: [0], rejects: {check: [check]}}]\n";

@@ -6,7 +6,7 @@ use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{Json, Response, call};
+use crate::client::{Json, Requests, Response, configured_in, new_directory};
 
 /// A server with the pipelines `orders` and `team-a`, which the scoped token covers, and `secret-plans`.
 struct Shared {
@@ -27,19 +27,17 @@ impl Shared {
             "allow": {"targets": ["127.0.0.1"], "directories": [scratch], "programs": {"cat": ["/bin/cat"]}},
             "pipelines": [staged("orders"), {"name": "team-a"}, staged("secret-plans")],
         });
-        let file = scratch.join("config.json");
-        std::fs::write(&file, config.to_string()).expect("written");
-        let server = Server::builder().bind("127.0.0.1:0").data(scratch.join("data")).config(file).start();
+        let server = configured_in(scratch, "config.json", config.to_string()).start();
         let [operator, scoped] = [operator, scoped].map(|secret| format!("Authorization: Bearer {secret}"));
         Self { server: server.expect("started"), operator, scoped }
     }
 
     fn operator(&self, request: &str, body: &str) -> Response {
-        call(self.server.address(), request, &[&self.operator], body.as_bytes())
+        self.server.call(request, &[&self.operator], body.as_bytes())
     }
 
     fn scoped(&self, request: &str, body: &str) -> Response {
-        call(self.server.address(), request, &[&self.scoped], body.as_bytes())
+        self.server.call(request, &[&self.scoped], body.as_bytes())
     }
 }
 
@@ -81,7 +79,7 @@ fn is_server_wide(route: &str) -> bool {
 
 #[test]
 fn no_route_reveals_or_changes_a_pipeline_outside_the_scope() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let shared = Shared::start(scratch.path(), Role::Admin);
     for name in ["orders", "secret-plans"] {
         shared.operator(&format!("POST /api/v1/disruptor/{name}/stop"), "").expect(200);
@@ -132,7 +130,7 @@ fn no_route_reveals_or_changes_a_pipeline_outside_the_scope() {
 #[test]
 fn every_route_needs_a_token_with_the_role_for_what_it_does() {
     for role in [Role::Read, Role::Write] {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let shared = Shared::start(scratch.path(), role);
         for route in routes() {
             let needed = match (route.split(' ').next(), route.rsplit('/').next()) {
@@ -146,7 +144,7 @@ fn every_route_needs_a_token_with_the_role_for_what_it_does() {
             let is_denied = needed > role || is_server_wide(&route);
             assert_eq!(shared.scoped(&request, "").status == 403, is_denied, "{role}: {route}");
             assert_eq!(
-                call(shared.server.address(), &request, &[], b"").status == 401,
+                shared.server.send(&request, b"").status == 401,
                 !["GET /health", "GET /health/live", "GET /health/ready"].contains(&&*route)
             );
         }
@@ -158,7 +156,7 @@ fn every_route_needs_a_token_with_the_role_for_what_it_does() {
 
 #[test]
 fn a_batch_with_a_pipeline_outside_the_scope_publishes_nothing() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let shared = Shared::start(scratch.path(), Role::Write);
     shared.scoped("POST /api/v1/events/batch", r#"{"orders": [1], "\u0073ecret-plans": [1]}"#).expect(403);
     let missing = shared.scoped("POST /api/v1/events/batch", r#"{"team-b": [1]}"#).expect(404);
@@ -169,7 +167,7 @@ fn a_batch_with_a_pipeline_outside_the_scope_publishes_nothing() {
 
 #[test]
 fn a_definition_reaches_neither_other_pipelines_nor_the_host() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let shared = Shared::start(scratch.path(), Role::Admin);
     let stage = |stage: Value| json!({"name": "team-a", "stages": {"s": stage}});
     for definition in [
@@ -201,7 +199,7 @@ fn a_definition_reaches_neither_other_pipelines_nor_the_host() {
 
 #[test]
 fn errors_of_stages_name_no_pipeline_outside_the_scope() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let shared = Shared::start(scratch.path(), Role::Admin);
     let route = |from, to| json!({"name": from, "stages": {"s": {"route": {"to": to}}}}).to_string();
     shared.operator("POST /api/v1/disruptor", &route("teams-b", "orders")).expect(201);
@@ -218,7 +216,7 @@ fn errors_of_stages_name_no_pipeline_outside_the_scope() {
 
 #[test]
 fn the_public_health_route_names_only_pipelines_that_the_caller_may_see() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     for name in ["team-broken", "secret-broken"] {
         let shared = Shared::start(scratch.path(), Role::Read);
         shared.operator("POST /api/v1/disruptor", &json!({"name": name}).to_string()).expect(201);
@@ -234,12 +232,12 @@ fn the_public_health_route_names_only_pipelines_that_the_caller_may_see() {
     };
     until("both fail", || names(shared.operator("GET /health", "")) == ["secret-broken", "team-broken"]);
     assert_eq!(names(shared.scoped("GET /health", "")), ["(hidden)", "team-broken"]);
-    assert_eq!(names(call(shared.server.address(), "GET /health", &[], b"").expect(503)), ["(hidden)"]);
+    assert_eq!(names(shared.server.send("GET /health", b"").expect(503)), ["(hidden)"]);
 }
 
 #[test]
 fn a_mistake_in_a_scope_is_an_error_and_never_widens_the_token() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let file = scratch.path().join("config.yaml");
     let entry = format!("  - name: a\n    role: read\n    sha256: {}\n", "a".repeat(64));
     for (more, expected) in [

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{Json, Response, call, curl, get};
+use crate::client::{Json, Requests, Response, local, new_directory};
 
 const TILL: &str = "/api/v1/disruptor/till";
 const POISON: i64 = 13;
@@ -83,7 +83,7 @@ impl State for Sum {
 }
 
 fn plain(data: &Path) -> Builder {
-    Server::builder().bind("127.0.0.1:0").data(data)
+    local(data)
 }
 
 fn builder(data: &Path, build: &Arc<Build>, version: u32) -> Builder {
@@ -100,7 +100,7 @@ fn start(data: &Path, build: &Arc<Build>) -> Server {
 }
 
 fn status(server: SocketAddr) -> Value {
-    get(server, &format!("{TILL}/service")).expect(200).json()
+    server.get(&format!("{TILL}/service")).expect(200).json()
 }
 
 fn wait_for(server: SocketAddr, phase: &str) -> Value {
@@ -109,7 +109,7 @@ fn wait_for(server: SocketAddr, phase: &str) -> Value {
 }
 
 fn post(server: SocketAddr, route: &str, body: impl ToString) -> Response {
-    curl(server, &format!("{TILL}/{route}"), body.to_string())
+    server.curl(&format!("{TILL}/{route}"), body.to_string())
 }
 
 fn sell(server: SocketAddr, amount: i64) -> Value {
@@ -118,7 +118,7 @@ fn sell(server: SocketAddr, amount: i64) -> Value {
 
 fn sell_once(server: SocketAddr, key: &str, amount: i64, query: &str) -> Response {
     let (key, body) = (format!("Idempotency-Key: {key}"), json!({"amount": amount}).to_string());
-    call(server, &format!("POST {TILL}/call{query}"), &[&key], body.as_bytes())
+    server.call(&format!("POST {TILL}/call{query}"), &[&key], body.as_bytes())
 }
 
 fn total(server: SocketAddr) -> Value {
@@ -130,23 +130,23 @@ fn code(response: Response) -> (u16, String) {
 }
 
 fn alert(server: SocketAddr) -> Value {
-    let alerts = get(server, "/api/v1/alerts").expect(200).json();
+    let alerts = server.get("/api/v1/alerts").expect(200).json();
     alerts.as_array().into_iter().flatten().find(|it| it["pipeline"] == "till").cloned().unwrap_or_default()
 }
 
 fn metric(server: SocketAddr, series: &str) -> Option<f64> {
-    let metrics = get(server, "/metrics").expect(200);
+    let metrics = server.get("/metrics").expect(200);
     metrics.text().lines().find_map(|line| line.strip_prefix(&format!("disruptor_{series} "))?.parse().ok())
 }
 
 fn amounts(server: SocketAddr, pipeline: &str, query: &str) -> Vec<Value> {
-    let events = get(server, &format!("/api/v1/disruptor/{pipeline}/events?bare=true{query}")).expect(200);
+    let events = server.get(&format!("/api/v1/disruptor/{pipeline}/events?bare=true{query}")).expect(200);
     events.lines().into_iter().map(|mut data| data["amount"].take()).collect()
 }
 
 #[test]
 fn calls_queries_and_retries_work_on_both_paths_and_after_a_restart() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::default());
+    let (scratch, build) = (new_directory(), Arc::default());
     let server = start(scratch.path(), &build);
     let address = server.address();
     assert_eq!(post(address, "query", "").text(), "{\"sequence\":-1,\"reply\":0}\n");
@@ -169,10 +169,10 @@ fn calls_queries_and_retries_work_on_both_paths_and_after_a_restart() {
 
 #[test]
 fn a_retry_gets_its_reply_from_a_build_that_parses_its_body_differently() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let send = |server: &Server, key: &str, body: &str| {
         let key = format!("Idempotency-Key: {key}");
-        call(server.address(), &format!("POST {TILL}/call"), &[&key], body.as_bytes())
+        server.call(&format!("POST {TILL}/call"), &[&key], body.as_bytes())
     };
     let server = start(scratch.path(), &Arc::default());
     let first = send(&server, "a", r#"{"amount": 5, "weight": 1}"#).expect(200);
@@ -198,7 +198,7 @@ fn a_retry_gets_its_reply_from_a_build_that_parses_its_body_differently() {
 
 #[test]
 fn a_reply_that_json_would_change_fails_its_call() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let parse = |body: &[u8]| Ok::<Sale, BoxError>(serde_json::from_slice(body)?);
     let till = Till { sum: Sum(0, Arc::default()) }.service();
     let till = Served::with_formats(till, parse, |total| (total as f64 - 9.0).sqrt());
@@ -211,7 +211,7 @@ fn a_reply_that_json_would_change_fails_its_call() {
 
 #[test]
 fn a_query_is_chosen_by_its_name_or_else_by_its_type() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = start(scratch.path(), &Arc::default());
     let address = server.address();
     sell(address, 6);
@@ -236,7 +236,7 @@ fn a_query_is_chosen_by_its_name_or_else_by_its_type() {
 
 #[test]
 fn a_body_that_is_not_an_input_is_refused_and_never_reaches_the_log() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::default());
+    let (scratch, build) = (new_directory(), Arc::default());
     let server = start(scratch.path(), &build);
     let (address, route) = (server.address(), format!("POST {TILL}/call"));
     let deep = "[".repeat(10_000);
@@ -256,15 +256,11 @@ fn a_body_that_is_not_an_input_is_refused_and_never_reaches_the_log() {
     ];
     for body in bodies {
         for media in ["Content-Type: application/json", "Content-Type: application/octet-stream"] {
-            assert_eq!(
-                code(call(address, &route, &[media], body)),
-                (400, "invalid_input".into()),
-                "{body:?}"
-            );
+            assert_eq!(code(address.call(&route, &[media], body)), (400, "invalid_input".into()), "{body:?}");
         }
     }
-    assert_eq!(call(address, &route, &["Content-Encoding: br"], b"x").status, 415);
-    assert_eq!(code(call(address, &route, &[], &vec![b' '; 2 << 20])), (413, "too_large".into()));
+    assert_eq!(address.call(&route, &["Content-Encoding: br"], b"x").status, 415);
+    assert_eq!(code(address.send(&route, vec![b' '; 2 << 20])), (413, "too_large".into()));
     assert_eq!(code(post(address, "call?timeout=-1", "{}")), (400, "invalid_parameter".into()));
     assert_eq!(code(post(address, "query", "\"x\"")), (400, "invalid_input".into()));
     assert_eq!(code(post(address, "query", 0)), (500, "internal".into()), "the query divides by zero");
@@ -272,14 +268,14 @@ fn a_body_that_is_not_an_input_is_refused_and_never_reaches_the_log() {
 
     let utf16: Vec<u8> = "\u{feff}{\"amount\": 2}\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
     for body in [&utf16, "\u{feff}{\n  \"amount\": 1\n}\n".as_bytes()] {
-        call(address, &route, &["Content-Type: application/json; charset=x"], body).expect(200);
+        address.call(&route, &["Content-Type: application/json; charset=x"], body).expect(200);
     }
     assert_eq!(total(address), 3);
 }
 
 #[test]
 fn each_route_needs_its_role() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let tokens =
         [Role::Read, Role::Write, Role::Admin].map(|role| Token::generate("test", role).expect("random"));
     let with_tokens = tokens.iter().map(|(_, token)| token.clone());
@@ -290,8 +286,7 @@ fn each_route_needs_its_role() {
         assert_eq!(post(server.address(), route, body).status, 401);
         for (role, (secret, _)) in tokens.iter().enumerate() {
             let bearer = format!("Authorization: Bearer {secret}");
-            let send =
-                || call(server.address(), &format!("POST {TILL}/{route}"), &[&bearer], body.as_bytes());
+            let send = || server.call(&format!("POST {TILL}/{route}"), &[&bearer], body.as_bytes());
             until("the recovery", || send().status != 503);
             assert_eq!(send().status, if role < needed { 403 } else { 200 }, "{route} with role {role}");
         }
@@ -300,8 +295,8 @@ fn each_route_needs_its_role() {
 
 #[test]
 fn only_the_service_writes_to_its_pipelines_even_on_a_server_without_it() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::default());
-    let check_writes = |address| {
+    let (scratch, build) = (new_directory(), Arc::default());
+    let check_writes = |address: SocketAddr| {
         for name in ["till", "till-outputs"] {
             let url = format!("/api/v1/disruptor/{name}");
             let several = json!({name: [1]}).to_string();
@@ -310,11 +305,11 @@ fn only_the_service_writes_to_its_pipelines_even_on_a_server_without_it() {
                 (&format!("{url}/events/batch"), "[1]"),
                 ("/api/v1/events/batch", &several),
             ] {
-                assert_eq!(code(curl(address, path, body)), (409, "owned_by_service".into()), "{path}");
+                assert_eq!(code(address.curl(path, body)), (409, "owned_by_service".into()), "{path}");
             }
             let definition =
                 json!({"name": name, "inputs": {"lines": {"tcp": {"bind": "127.0.0.1:0"}}}}).to_string();
-            let changed = call(address, &format!("PUT {url}"), &[], definition.as_bytes());
+            let changed = address.send(&format!("PUT {url}"), definition);
             assert!(
                 changed.status == 422 && changed.text().contains("only the service"),
                 "{}",
@@ -322,34 +317,34 @@ fn only_the_service_writes_to_its_pipelines_even_on_a_server_without_it() {
             );
         }
         let staged = json!({"name": "till", "stages": {"check": {"filter": "true"}}}).to_string();
-        let changed = call(address, &format!("PUT {TILL}"), &[], staged.as_bytes()).expect(422);
+        let changed = address.send(&format!("PUT {TILL}"), staged).expect(422);
         assert!(changed.text().contains("till-outputs"), "{}", changed.text());
-        curl(address, "/api/v1/disruptor", r#"{"name": "other", "service": "other"}"#).expect(422);
+        address.curl("/api/v1/disruptor", r#"{"name": "other", "service": "other"}"#).expect(422);
     };
     let feeder = json!({"name": "feeder", "stages": {"copy": {"route": {"to": "till"}}}}).to_string();
     let server = start(scratch.path(), &build);
     sell(server.address(), 5);
     check_writes(server.address());
-    curl(server.address(), "/api/v1/disruptor", &feeder).expect(422);
+    server.curl("/api/v1/disruptor", &feeder).expect(422);
     for request in [format!("DELETE {TILL}"), format!("DELETE {TILL}-outputs"), format!("POST {TILL}/stop")] {
-        assert_eq!(code(call(server.address(), &request, &[], b"")), (409, "owned_by_service".into()));
+        assert_eq!(code(server.send(&request, b"")), (409, "owned_by_service".into()));
     }
     server.stop(Duration::from_secs(60)).expect("stopped");
 
     let server = plain(scratch.path()).start().expect("started");
     let address = server.address();
-    call(address, &format!("PUT {TILL}"), &[], br#"{"name": "till", "size": 64}"#).expect(200);
+    address.send(&format!("PUT {TILL}"), br#"{"name": "till", "size": 64}"#).expect(200);
     check_writes(address);
     assert_eq!(code(post(address, "call", "{}")), (404, "not_service".into()));
-    curl(address, "/api/v1/disruptor", &feeder).expect(201);
-    curl(address, "/api/v1/disruptor/feeder/events", "1").expect(200);
-    let stage = || get(address, "/api/v1/disruptor/feeder").json()["status"]["stages"][0].to_string();
+    address.curl("/api/v1/disruptor", &feeder).expect(201);
+    address.curl("/api/v1/disruptor/feeder/events", "1").expect(200);
+    let stage = || address.get("/api/v1/disruptor/feeder").json()["status"]["stages"][0].to_string();
     until("the route stage to report the refusal", || stage().contains("only the service `till`"));
     assert_eq!(amounts(address, "till", ""), [5]);
     for name in ["feeder", "till", "till-outputs"] {
-        call(address, &format!("DELETE /api/v1/disruptor/{name}"), &[], b"").expect(204);
+        address.send(&format!("DELETE /api/v1/disruptor/{name}"), b"").expect(204);
     }
-    curl(address, "/api/v1/disruptor", r#"{"name": "till"}"#).expect(201);
+    address.curl("/api/v1/disruptor", r#"{"name": "till"}"#).expect(201);
     server.stop(Duration::from_secs(60)).expect("stopped");
 
     let error = builder(scratch.path(), &build, 1).start().expect_err("the name is taken").to_string();
@@ -358,7 +353,7 @@ fn only_the_service_writes_to_its_pipelines_even_on_a_server_without_it() {
 
 #[test]
 fn stages_and_readers_consume_the_outputs_and_the_log_shows_only_calls() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::default());
+    let (scratch, build) = (new_directory(), Arc::default());
     let server = start(scratch.path(), &build);
     let address = server.address();
     sell(address, 1);
@@ -366,14 +361,12 @@ fn stages_and_readers_consume_the_outputs_and_the_log_shows_only_calls() {
     sell(address, 20);
     // Each change restarts the service, which must not emit its outputs again.
     let outputs = json!({"name": "till-outputs", "stages": {"large": {"filter": ".amount > 9"}}});
-    let changed =
-        call(address, &format!("PUT {TILL}-outputs"), &[], outputs.to_string().as_bytes()).expect(200);
+    let changed = address.send(&format!("PUT {TILL}-outputs"), outputs.to_string()).expect(200);
     assert_eq!(
         (&changed.json()["definition"], &changed.json()["status"]["outputs_of"]),
         (&outputs, &json!("till"))
     );
-    call(address, &format!("PUT {TILL}?force=true"), &[], br#"{"name": "till", "retention": "1 MiB"}"#)
-        .expect(200);
+    address.send(&format!("PUT {TILL}?force=true"), br#"{"name": "till", "retention": "1 MiB"}"#).expect(200);
     wait_for(address, "live");
     assert_eq!(sell(address, 30)["reply"], 51);
     assert_eq!(amounts(address, "till-outputs", "&after=large&follow=true&limit=2"), [20, 30]);
@@ -386,7 +379,7 @@ fn stages_and_readers_consume_the_outputs_and_the_log_shows_only_calls() {
 
 #[test]
 fn a_poison_input_raises_an_alert_until_it_is_skipped_or_fixed() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::<Build>::default());
+    let (scratch, build) = (new_directory(), Arc::<Build>::default());
     let server = start(scratch.path(), &build);
     let address = server.address();
     sell(address, 5);
@@ -399,7 +392,7 @@ fn a_poison_input_raises_an_alert_until_it_is_skipped_or_fixed() {
     let expected = json!(["critical", "service_failed", "sum", sequence]);
     assert_eq!(json!(["level", "kind", "stage", "event"].map(|field| &raised[field])), expected, "{raised}");
     assert!(raised.to_string().contains(&format!("disruptor service skip till {sequence}")), "{raised}");
-    assert!(get(address, "/health").expect(503).text().contains("unlucky amount"));
+    assert!(address.get("/health").expect(503).text().contains("unlucky amount"));
     assert_eq!(metric(address, "service_failed{pipeline=\"till\"}"), Some(1.0));
 
     post(address, "service/restart", "").expect(200);
@@ -422,7 +415,7 @@ fn a_poison_input_raises_an_alert_until_it_is_skipped_or_fixed() {
 
 #[test]
 fn the_server_reports_a_recovery_while_it_runs() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::<Build>::default());
+    let (scratch, build) = (new_directory(), Arc::<Build>::default());
     let server = start(scratch.path(), &build);
     sell(server.address(), 1);
     build.blocks.store(true, SeqCst);
@@ -448,16 +441,16 @@ fn the_server_reports_a_recovery_while_it_runs() {
         (&json!("warning"), &json!("recovering"))
     );
     assert!(metric(address, "service_recovery_ratio{pipeline=\"till\"}").is_some_and(|ratio| ratio < 1.0));
-    get(address, "/health").expect(503);
+    address.get("/health").expect(503);
     build.blocks.store(false, SeqCst);
     wait_for(address, "live");
-    get(address, "/health").expect(200);
+    address.get("/health").expect(200);
     assert_eq!(total(address), 1 + SLOW);
 }
 
 #[test]
 fn a_divergence_is_critical_until_it_is_accepted_and_an_upgrade_is_logged() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::<Build>::default());
+    let (scratch, build) = (new_directory(), Arc::<Build>::default());
     let server = start(scratch.path(), &build);
     let sequence = sell(server.address(), 5)["sequence"].take();
     until("the hashes to be logged", || status(server.address())["committed"].as_i64() > Some(1));
@@ -480,10 +473,10 @@ fn a_divergence_is_critical_until_it_is_accepted_and_an_upgrade_is_logged() {
 
 #[test]
 fn monitoring_shows_the_declared_stages_and_the_snapshot() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::<Build>::default());
+    let (scratch, build) = (new_directory(), Arc::<Build>::default());
     let server = start(scratch.path(), &build);
     let address = server.address();
-    let topology = get(address, &format!("{TILL}/topology")).expect(200).json();
+    let topology = address.get(&format!("{TILL}/topology")).expect(200).json();
     let kinds = topology["stages"]
         .as_array()
         .into_iter()
@@ -511,12 +504,12 @@ fn monitoring_shows_the_declared_stages_and_the_snapshot() {
 
 #[test]
 fn journal_and_replicate_are_stages_with_their_own_lag_and_latency() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = start(scratch.path(), &Arc::default());
     let address = server.address();
     let sequence = sell(address, 5)["sequence"].as_u64();
     let stage = |name: &str| {
-        let stages = get(address, TILL).expect(200).json()["status"]["stages"].take();
+        let stages = address.get(TILL).expect(200).json()["status"]["stages"].take();
         stages.as_array().into_iter().flatten().find(|it| it["name"] == name).expect("it is listed").clone()
     };
     let of =
@@ -535,7 +528,7 @@ fn journal_and_replicate_are_stages_with_their_own_lag_and_latency() {
 
 #[test]
 fn a_token_for_a_service_covers_its_outputs_but_not_the_other_way_round() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let [service, outputs] = [(); 2].map(|()| Token::generate("test", Role::Write).expect("random"));
     let server = builder(scratch.path(), &Arc::default(), 1).scoped_token(service.1, ["till"]);
     let server = server.scoped_token(outputs.1, ["till-*"]).start().expect("started");
@@ -545,7 +538,7 @@ fn a_token_for_a_service_covers_its_outputs_but_not_the_other_way_round() {
             [format!("POST {TILL}/call"), format!("GET {TILL}/events"), format!("GET {TILL}-outputs/events")];
         for (request, status) in requests.iter().zip(expected) {
             let body = if request.starts_with("POST") { "{\"amount\": 1}" } else { "" };
-            until(request, || call(server.address(), request, &[&header], body.as_bytes()).status == status);
+            until(request, || server.call(request, &[&header], body.as_bytes()).status == status);
         }
     }
 }
@@ -568,14 +561,14 @@ disruptor! {
 
 #[test]
 fn binary_outputs_are_read_as_their_contract_says() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let binary = Binary { book: Sum(0, Arc::default()) }.service().output_schema::<Cents>();
     let server = plain(scratch.path()).service("till", Served::new(binary)).start().expect("started");
     wait_for(server.address(), "live");
     // As bytes, these are the JSON `5`, the text `A`, and no text.
     let amounts = [53, 65, 200];
     amounts.iter().for_each(|cents| drop(post(server.address(), "call", cents).expect(200)));
-    let read = || get(server.address(), &format!("{TILL}-outputs/events?bare=true")).expect(200).lines();
+    let read = || server.get(&format!("{TILL}-outputs/events?bare=true")).expect(200).lines();
     until("the outputs are readable", || read().len() == 3);
     assert_eq!(read(), amounts);
 }

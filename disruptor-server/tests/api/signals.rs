@@ -1,12 +1,12 @@
 //! A server that runs until it gets a signal.
 
+use crate::client::{local, new_directory};
 use std::fs;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use disruptor_server::Server;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::within;
 
@@ -18,11 +18,11 @@ const DIRECTORY_VARIABLE: &str = "HANGING_SERVER_DIRECTORY";
 fn sigterm_ends_a_server_that_hangs_in_a_file() {
     if let Some(directory) = std::env::var_os(DIRECTORY_VARIABLE) {
         let path = |name| Path::new(&directory).join(name);
-        let builder = Server::builder().bind("127.0.0.1:0").data(path("data")).config(path("config.json"));
+        let builder = local(path("data")).config(path("config.json"));
         return builder.stop_within(Duration::ZERO).run().expect("it runs");
     }
     within("the server gives up", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (config, socket) = (scratch.path().join("config.json"), scratch.path().join("notify"));
         fs::write(&config, "{}").expect("written");
         let notifications = UnixDatagram::bind(&socket).expect("bound");

@@ -7,14 +7,14 @@ use std::thread;
 use disruptor_journal::tools::Truncation;
 use serde_json::{Value, json};
 
-use crate::client::{EVENTS, Json, Response, begin, call, curl, get, start};
+use crate::client::{EVENTS, Json, Requests, Response, begin, new_directory, start, start_fresh};
 
 fn post(server: SocketAddr, query: &str, headers: &[&str], body: &str) -> Response {
-    call(server, &format!("POST {EVENTS}?{query}"), headers, body.as_bytes())
+    server.call(&format!("POST {EVENTS}?{query}"), headers, body.as_bytes())
 }
 
 fn sequences(server: SocketAddr, query: &str) -> Value {
-    let lines = get(server, &format!("{EVENTS}?{query}")).expect(200).lines();
+    let lines = server.get(&format!("{EVENTS}?{query}")).expect(200).lines();
     lines.iter().map(|event| event["sequence"].clone()).collect()
 }
 
@@ -26,11 +26,10 @@ fn assert_conflict(answer: Response, actual: i64) {
 
 #[test]
 fn a_key_and_a_time_select_events_in_every_format() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
     let definition = r#"{"name": "orders", "stages": {"odd": {"filter": ". % 2 == 1"}}}"#;
-    call(address, "PUT /api/v1/disruptor/orders", &[], definition.as_bytes()).expect(200);
+    address.send("PUT /api/v1/disruptor/orders", definition).expect(200);
     for number in 0..9 {
         post(
             address,
@@ -41,7 +40,7 @@ fn a_key_and_a_time_select_events_in_every_format() {
         .expect(200);
     }
     let time =
-        get(address, &format!("{EVENTS}?from=4&limit=1")).json()["time"].as_str().expect("a time").to_owned();
+        address.get(&format!("{EVENTS}?from=4&limit=1")).json()["time"].as_str().expect("a time").to_owned();
     for (query, expected) in [
         ("key=a", json!([0, 3, 6])),
         ("key=%C3%A4%20b&from=2", json!([4, 7])),
@@ -60,15 +59,11 @@ fn a_key_and_a_time_select_events_in_every_format() {
         assert_eq!(sequences(address, query), expected, "{query}");
     }
     assert_eq!(
-        get(address, &format!("{EVENTS}?since=yesterday")).expect(400).json()["code"],
+        address.get(&format!("{EVENTS}?since=yesterday")).expect(400).json()["code"],
         "invalid_parameter"
     );
-    let group = call(
-        address,
-        "PUT /api/v1/disruptor/orders/groups/g",
-        &[],
-        json!({"start": time}).to_string().as_bytes(),
-    );
+    let group =
+        address.send("PUT /api/v1/disruptor/orders/groups/g", json!({"start": time}).to_string().as_bytes());
     assert_eq!(group.expect(201).json()["position"], 4);
 
     let follow = format!("{EVENTS}?key=c&from=6&limit=2");
@@ -89,8 +84,7 @@ fn a_key_and_a_time_select_events_in_every_format() {
 
 #[test]
 fn a_conditional_append_stores_all_its_events_or_none_and_is_safe_to_retry() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut server = start(scratch.path());
+    let (scratch, mut server) = start_fresh();
     let lines = ["Content-Type: application/x-ndjson", "Idempotency-Key: open"];
     assert_conflict(post(server.address(), "key=a&expect=0", &[], "1"), -1);
     post(server.address(), "key=a&expect=none", &lines, "1\n{]\n").expect(400);
@@ -124,11 +118,9 @@ fn a_conditional_append_stores_all_its_events_or_none_and_is_safe_to_retry() {
 
 #[test]
 fn if_match_compares_the_entity_tag_of_the_whole_pipeline() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let address = server.address();
-    let publish = |tag: &str| call(address, &format!("POST {EVENTS}"), &[&format!("If-Match: {tag}")], b"1");
-    let empty = get(address, EVENTS).header("etag").expect("a tag").to_owned();
+    let (_scratch, server) = start_fresh();
+    let publish = |tag: &str| server.publish(&[&format!("If-Match: {tag}")], b"1");
+    let empty = server.get(EVENTS).header("etag").expect("a tag").to_owned();
     let mut last = String::new();
     for (sequence, tag) in [&empty, "0", "W/\"1\"", "\"7\", \"2\"", "*"].into_iter().enumerate() {
         last = publish(tag).expect(200).header("etag").expect("a tag").to_owned();
@@ -137,22 +129,21 @@ fn if_match_compares_the_entity_tag_of_the_whole_pipeline() {
     for tag in ["\"3\"", "\"5\"", "\"-1\"", "\"other\""] {
         assert_conflict(publish(tag), 4);
     }
-    assert_eq!(get(address, &format!("{EVENTS}?limit=1")).header("etag"), Some(&*last));
-    call(address, "POST /api/v1/events/batch", &["If-Match: 4"], br#"{"orders": [1]}"#).expect(412);
-    call(address, "POST /api/v1/events/batch?key=a&expect=4", &[], br#"{"orders": [1]}"#).expect(400);
-    call(address, "DELETE /api/v1/disruptor/orders", &[], b"").expect(204);
-    curl(address, "/api/v1/disruptor", r#"{"name": "orders"}"#).expect(201);
+    assert_eq!(server.get(&format!("{EVENTS}?limit=1")).header("etag"), Some(&*last));
+    server.call("POST /api/v1/events/batch", &["If-Match: 4"], br#"{"orders": [1]}"#).expect(412);
+    server.send("POST /api/v1/events/batch?key=a&expect=4", br#"{"orders": [1]}"#).expect(400);
+    server.send("DELETE /api/v1/disruptor/orders", b"").expect(204);
+    server.curl("/api/v1/disruptor", r#"{"name": "orders"}"#).expect(201);
     assert_conflict(publish("4"), -1);
     // The new pipeline reaches the same sequence with other events.
-    curl(address, EVENTS, "[5, 6, 7, 8, 9]").expect(200);
-    call(address, &format!("GET {EVENTS}"), &[&format!("If-None-Match: {last}")], b"").expect(200);
+    server.curl(EVENTS, "[5, 6, 7, 8, 9]").expect(200);
+    server.call(&format!("GET {EVENTS}"), &[&format!("If-None-Match: {last}")], b"").expect(200);
     publish(&last).expect(412);
 }
 
 #[test]
 fn exactly_one_of_several_racing_appends_succeeds() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let (address, barrier) = (server.address(), Barrier::new(6));
     for last in -1..5 {
         let race = || {
@@ -170,8 +161,8 @@ fn exactly_one_of_several_racing_appends_succeeds() {
 
 #[test]
 fn a_tag_does_not_match_another_event_with_the_same_sequence() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let tag_of = |address| get(address, EVENTS).header("etag").expect("a tag").to_owned();
+    let scratch = new_directory();
+    let tag_of = |address: SocketAddr| address.get(EVENTS).header("etag").expect("a tag").to_owned();
     let server = start(scratch.path());
     post(server.address(), "key=a", &[], "1").expect(200);
     let kept = tag_of(server.address());
@@ -185,7 +176,7 @@ fn a_tag_does_not_match_another_event_with_the_same_sequence() {
     let server = start(scratch.path());
     let address = server.address();
     post(address, &format!("key=a&expect={}", kept.replace('"', "%22")), &[], "3").expect(200);
-    let read = |header: String| call(address, &format!("GET {EVENTS}"), &[&header], b"").status;
+    let read = |header: String| address.call(&format!("GET {EVENTS}"), &[&header], b"").status;
     assert_eq!([read(format!("If-None-Match: {lost}")), read(format!("If-Match: {lost}"))], [200, 412]);
     assert_eq!(read(format!("If-None-Match: {}", tag_of(address))), 304);
     post(address, "key=a", &[&format!("If-Match: {lost}")], "4").expect(412);
@@ -195,16 +186,14 @@ fn a_tag_does_not_match_another_event_with_the_same_sequence() {
 
 #[test]
 fn a_tag_that_retention_has_made_unverifiable_is_refused() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (scratch, server) = start_fresh();
     let events = "/api/v1/disruptor/brief/events";
-    curl(server.address(), "/api/v1/disruptor", r#"{"name": "brief", "retention": "100 ms"}"#).expect(201);
-    let tag = curl(server.address(), events, "1").expect(200).header("etag").expect("a tag").to_owned();
-    testkit::until("retention to remove it", || get(server.address(), events).text().trim().is_empty());
+    server.curl("/api/v1/disruptor", r#"{"name": "brief", "retention": "100 ms"}"#).expect(201);
+    let tag = server.curl(events, "1").expect(200).header("etag").expect("a tag").to_owned();
+    testkit::until("retention to remove it", || server.get(events).text().trim().is_empty());
     server.stop(testkit::LONG).expect("stopped");
     let server = start(scratch.path());
-    let publish =
-        |tag: &str| call(server.address(), &format!("POST {events}"), &[&format!("If-Match: {tag}")], b"2");
+    let publish = |tag: &str| server.call(&format!("POST {events}"), &[&format!("If-Match: {tag}")], b"2");
     publish(&tag).expect(412);
-    publish(get(server.address(), events).header("etag").expect("a tag")).expect(200);
+    publish(server.get(events).header("etag").expect("a tag")).expect(200);
 }

@@ -8,7 +8,7 @@ use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{EVENTS, Json, Response, call, curl, get, read_head, start};
+use crate::client::{EVENTS, Json, Requests, Response, read_head, start_fresh};
 
 const JSON: &str = "Content-Type: application/json";
 const LINES: &str = "Content-Type: application/x-ndjson";
@@ -24,25 +24,24 @@ fn zstd(text: &[u8]) -> Vec<u8> {
 }
 
 fn post(server: SocketAddr, headers: &[&str], body: &[u8]) -> Response {
-    call(server, &format!("POST {EVENTS}"), headers, body)
+    server.publish(headers, body)
 }
 
 fn stored(server: SocketAddr) -> Vec<Value> {
-    get(server, &format!("{EVENTS}?bare=true")).expect(200).lines()
+    server.get(&format!("{EVENTS}?bare=true")).expect(200).lines()
 }
 
 #[test]
 fn compressed_bodies_work_on_every_route_and_damaged_ones_are_refused() {
     for (coding, compress) in [("gzip", gzip as fn(&[u8]) -> _), ("ZSTD", zstd)] {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
+        let (_scratch, server) = start_fresh();
         let (address, encoding) = (server.address(), &*format!("Content-Encoding: {coding}"));
         post(address, &[encoding, JSON], &compress(b"[1, 2]")).expect(200);
         post(address, &[encoding, LINES], &[compress(b"3\n4"), compress(b""), compress(b"4\n")].concat())
             .expect(200);
-        call(address, "POST /api/v1/events/batch", &[encoding], &compress(br#"{"orders": [5]}"#)).expect(200);
-        call(address, &format!("POST {EVENTS}?format=csv"), &[encoding], &compress(b"a\n6\n")).expect(200);
-        call(address, "POST /api/v1/disruptor", &[encoding], &compress(br#"{"name": "other"}"#)).expect(201);
+        address.call("POST /api/v1/events/batch", &[encoding], &compress(br#"{"orders": [5]}"#)).expect(200);
+        address.call(&format!("POST {EVENTS}?format=csv"), &[encoding], &compress(b"a\n6\n")).expect(200);
+        address.call("POST /api/v1/disruptor", &[encoding], &compress(br#"{"name": "other"}"#)).expect(201);
 
         let whole = compress(b"7\n7\n");
         for damaged in [&whole[..whole.len() - 1], &[&whole[..], b"garbage after the end"].concat(), b"7"] {
@@ -60,8 +59,7 @@ fn compressed_bodies_work_on_every_route_and_damaged_ones_are_refused() {
 
 #[test]
 fn compressed_lines_are_acknowledged_while_the_request_is_open() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let mut socket = TcpStream::connect(server.address()).expect("connected");
     let headers = "Content-Encoding: gzip\r\nAccept: application/x-ndjson\r\nTransfer-Encoding: chunked";
     write!(socket, "POST {EVENTS} HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n\r\n").expect("sent");
@@ -74,8 +72,7 @@ fn compressed_lines_are_acknowledged_while_the_request_is_open() {
 
 #[test]
 fn limits_apply_after_decompression() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
     // A zstd frame with a window of 128 KiB, whose blocks each repeat one byte 128 Ki times.
     let bomb = |blocks: usize, byte: u8| {
@@ -91,24 +88,23 @@ fn limits_apply_after_decompression() {
         detail(post(address, &[encoding, JSON], &bomb(7_000, b' '))).contains("more than 67108864 bytes")
     );
     assert!(
-        detail(call(address, "POST /api/v1/disruptor", &[encoding], &bomb(7_000, b' '))).contains("2 MiB")
+        detail(address.call("POST /api/v1/disruptor", &[encoding], &bomb(7_000, b' '))).contains("2 MiB")
     );
     assert!(stored(address).is_empty());
 }
 
 #[test]
 fn pages_of_json_cover_every_event_once_and_only_if_json_is_preferred() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
     let read = |query: &str, accept: &str| {
-        call(address, &format!("GET {EVENTS}?{query}"), &[&format!("Accept: {accept}")], b"").expect(200)
+        address.call(&format!("GET {EVENTS}?{query}"), &[&format!("Accept: {accept}")], b"").expect(200)
     };
     let page = |query: &str| read(query, "application/json").json();
     assert_eq!(page(""), json!({"events": [], "next": 0, "more": false}));
-    curl(address, EVENTS, json!(vec![0; 1_001]).to_string()).expect(200);
-    curl(address, &format!("{EVENTS}?key=a"), "[1, 2]").expect(200);
-    curl(address, EVENTS, "3").expect(200);
+    address.curl(EVENTS, json!(vec![0; 1_001]).to_string()).expect(200);
+    address.curl(&format!("{EVENTS}?key=a"), "[1, 2]").expect(200);
+    address.curl(EVENTS, "3").expect(200);
     let first = page("");
     assert_eq!(
         (&first["events"][999]["sequence"], &first["next"], &first["more"]),
@@ -141,21 +137,20 @@ const CLOUD_EVENT: [&str; 4] = ["ce-specversion: 1.0", "CE-ID: 7", "ce-source: /
 
 #[test]
 fn a_binary_cloud_event_keeps_its_attributes_through_routes_and_groups() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let address = server.address();
-    curl(address, "/api/v1/disruptor", r#"{"name": "copy"}"#).expect(201);
+    address.curl("/api/v1/disruptor", r#"{"name": "copy"}"#).expect(201);
     let definition = br#"{"name": "orders", "stages": {"on": {"route": {"to": "copy"}}}}"#;
-    call(address, "PUT /api/v1/disruptor/orders", &[], definition).expect(200);
+    address.send("PUT /api/v1/disruptor/orders", definition).expect(200);
     let more = [JSON, "ce-subject: Euro%20%E2%82%AC%2541", r#"ce-note: "a \"b\" 100%""#];
     let publish = |more: &[&str], body: &[u8]| {
-        call(address, &format!("POST {EVENTS}?correlation=c"), &[&CLOUD_EVENT[..], more].concat(), body)
+        address.call(&format!("POST {EVENTS}?correlation=c"), &[&CLOUD_EVENT[..], more].concat(), body)
     };
     assert_eq!(publish(&more, b"[1,\n2]").expect(200).json(), json!({"sequence": 0, "events": 1}));
-    until("the routed event", || !get(address, "/api/v1/disruptor/copy/events").body.is_empty());
-    call(address, "PUT /api/v1/disruptor/copy/groups/g", &[], b"{}").expect(201);
-    let pulled = curl(address, "/api/v1/disruptor/copy/groups/g/pull?wait=30", "").expect(200).json();
-    for event in [&get(address, EVENTS).json(), &pulled["events"][0]] {
+    until("the routed event", || !address.get("/api/v1/disruptor/copy/events").body.is_empty());
+    address.send("PUT /api/v1/disruptor/copy/groups/g", b"{}").expect(201);
+    let pulled = address.curl("/api/v1/disruptor/copy/groups/g/pull?wait=30", "").expect(200).json();
+    for event in [&address.get(EVENTS).json(), &pulled["events"][0]] {
         let attributes = json!({
             "specversion": "1.0", "id": "7", "source": "/shop", "type": "order.paid",
             "subject": "Euro €%41", "note": "a \"b\" 100%", "datacontenttype": "application/json",
@@ -168,7 +163,7 @@ fn a_binary_cloud_event_keeps_its_attributes_through_routes_and_groups() {
     assert_eq!(publish(&retry, b"[1,\n2]").expect(200).json()["duplicate"], true);
     assert_eq!(publish(&more, b"3").expect(200).json(), json!({"sequence": 1, "events": 1}));
     publish(&["ce-partitionkey: p", "ce-subject: s"], b"").expect(200);
-    assert_eq!(get(address, &format!("{EVENTS}?key=p")).json()["data"], "");
+    assert_eq!(address.get(&format!("{EVENTS}?key=p")).json()["data"], "");
     for (header, body) in
         [("ce-a: %C0%A0", "1"), ("ce-a: %00", "1"), ("ce-id: 8", "1"), (JSON, "1 2"), (JSON, "[1],[2]")]
     {
@@ -181,15 +176,14 @@ fn a_binary_cloud_event_keeps_its_attributes_through_routes_and_groups() {
 
 #[test]
 fn structured_cloud_events_are_stored_whole_with_their_own_keys() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let event = |id, subject: Value| json!({"specversion": "1.0", "id": id, "source": "/", "type": "t", "subject": subject});
     let one = event("1", json!("a")).to_string();
     post(server.address(), &["Content-Type: application/cloudevents+json"], one.as_bytes()).expect(200);
     let batch = json!([event("1", json!("a")), event("2", json!(7)), 3]).to_string();
     post(server.address(), &["Content-Type: application/cloudevents-batch+json"], batch.as_bytes())
         .expect(200);
-    let events = get(server.address(), EVENTS).lines();
+    let events = server.get(EVENTS).lines();
     let fields: Value = events.iter().map(|it| json!([it["key"], it["kind"], it["data"]])).collect();
     assert_eq!(
         fields,
@@ -199,28 +193,25 @@ fn structured_cloud_events_are_stored_whole_with_their_own_keys() {
 
 #[test]
 fn csv_whose_line_breaks_curl_has_removed_is_refused() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
-    let refused = call(server.address(), &format!("POST {EVENTS}?format=csv"), &[], b"name,cityAnn,Rome");
+    let (_scratch, server) = start_fresh();
+    let refused = server.send(&format!("POST {EVENTS}?format=csv"), b"name,cityAnn,Rome");
     assert!(refused.expect(400).text().contains("--data-binary"));
 }
 
 #[test]
 fn repeated_cloud_events_in_csv_rows_are_stored_once() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let request = format!("POST {EVENTS}?format=csv");
     let rows = b"specversion,id,source,type\n1.0,first,shop,sold\n1.0,second,shop,sold\n";
     for _ in 0..2 {
-        call(server.address(), &request, &["Content-Type: application/cloudevents+json"], rows).expect(200);
+        server.call(&request, &["Content-Type: application/cloudevents+json"], rows).expect(200);
     }
     assert_eq!(stored(server.address()).len(), 2);
 }
 
 #[test]
 fn null_leaves_a_member_of_a_structured_cloud_event_unset() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let publish = |id: Value, data: Value, base64: Value| {
         let event = json!({
             "specversion": "1.0", "id": id, "source": "/", "type": "t", "partitionkey": null, "subject": "s",
@@ -234,14 +225,13 @@ fn null_leaves_a_member_of_a_structured_cloud_event_unset() {
         publish(json!("1"), Value::Null, json!("AA=="));
         publish(Value::Null, json!(5), Value::Null);
     }
-    let keys: Value = get(server.address(), EVENTS).lines().iter().map(|it| it["key"].clone()).collect();
+    let keys: Value = server.get(EVENTS).lines().iter().map(|it| it["key"].clone()).collect();
     assert_eq!(keys, json!(["s", "s", null, null]));
 }
 
 #[test]
 fn data_is_read_as_its_content_type_says() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start_fresh();
     let cases: [(bool, &str, &[u8], Value); 10] = [
         (false, "text/plain", b"1.10", json!(["text", "1.10"])),
         (false, "text/csv", b"\"a\"", json!(["text", "\"a\""])),
@@ -258,7 +248,7 @@ fn data_is_read_as_its_content_type_says() {
         let header = format!("Content-Type: {media}");
         let attributes = if is_cloud_event { &CLOUD_EVENT[..] } else { &[] };
         post(server.address(), &[attributes, &[&header]].concat(), body).expect(200);
-        let event = get(server.address(), &format!("{EVENTS}?from=-1")).json();
+        let event = server.get(&format!("{EVENTS}?from=-1")).json();
         assert_eq!(json!([event["encoding"], event["data"]]), expected, "{event}");
         assert_eq!(
             (&event["content_type"], event["attributes"].is_object()),

@@ -8,7 +8,7 @@ use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
 use testkit::{LONG, until};
 
-use crate::client::{EVENTS, Json, begin, call, get};
+use crate::client::{EVENTS, Json, Requests, begin, local, new_directory};
 
 const ORIGIN: &str = "Origin: https://shop.example";
 
@@ -19,7 +19,7 @@ fn configure(scratch: &Path, mut server: Value) {
 }
 
 fn start(scratch: &Path, data: &str) -> Server {
-    let builder = Server::builder().bind("127.0.0.1:0").data(scratch.join(data));
+    let builder = local(scratch.join(data));
     builder.config(scratch.join("config.json")).start().expect("started")
 }
 
@@ -30,32 +30,32 @@ fn token() -> (String, Token) {
 
 fn ticket(server: &Server, header: &str, query: &str) -> String {
     let request = format!("POST /api/v1/disruptor/orders/tickets{query}");
-    let answer = call(server.address(), &request, &[header], b"").expect(200);
+    let answer = server.call(&request, &[header], b"").expect(200);
     assert_eq!(answer.header("cache-control"), Some("no-store"));
     answer.json()["ticket"].as_str().expect("a ticket").to_owned()
 }
 
 fn status(server: &Server, ticket: &str) -> u16 {
-    get(server.address(), &format!("{EVENTS}?ticket={ticket}")).status
+    server.get(&format!("{EVENTS}?ticket={ticket}")).status
 }
 
 #[test]
 fn a_ticket_only_reads_the_events_of_its_pipeline() {
-    let (scratch, (header, token)) = (tempfile::tempdir().expect("a directory"), token());
+    let (scratch, (header, token)) = (new_directory(), token());
     configure(scratch.path(), json!({"tokens": [token]}));
     let server = start(scratch.path(), "data");
     let (address, ticket) = (server.address(), ticket(&server, &header, ""));
-    call(address, &format!("POST {EVENTS}"), &[&header], b"[7, 8]").expect(200);
+    address.publish(&[&header], b"[7, 8]").expect(200);
 
     // `EventSource` reconnects with the same URL.
     let request = format!("GET {EVENTS}?follow=false&ticket={ticket}&bare=true");
     for (resume, first) in [("Cache-Control: no-cache", "data: 7"), ("Last-Event-ID: 0", "data: 8")] {
-        let answer = call(address, &request, &[ORIGIN, "Accept: text/event-stream", resume], b"").expect(200);
+        let answer = address.call(&request, &[ORIGIN, "Accept: text/event-stream", resume], b"").expect(200);
         assert_eq!(answer.header("access-control-allow-origin"), Some("https://shop.example"));
         assert_eq!(answer.text().lines().find(|line| line.starts_with("data")), Some(first));
     }
-    call(address, &request, &["Origin: https://other.example"], b"").expect(403);
-    let wrong = get(address, &format!("{EVENTS}?ticket={ticket}&limit=many")).expect(400);
+    address.call(&request, &["Origin: https://other.example"], b"").expect(403);
+    let wrong = address.get(&format!("{EVENTS}?ticket={ticket}&limit=many")).expect(400);
     assert!(!wrong.text().contains(&ticket));
     for request in [
         "GET /api/v1/disruptor/audit/events",
@@ -65,19 +65,20 @@ fn a_ticket_only_reads_the_events_of_its_pipeline() {
         "GET /api/v1/disruptor/orders/dead",
         "GET /metrics",
     ] {
-        call(address, &format!("{request}?ticket={ticket}"), &[], b"").expect(401);
+        address.send(&format!("{request}?ticket={ticket}"), b"").expect(401);
     }
-    call(address, &format!("GET {EVENTS}"), &[&format!("Authorization: Bearer {ticket}")], b"").expect(401);
-    call(address, "POST /api/v1/disruptor/orders/tickets", &[&header], br#"{"ttl": 5}"#).expect(400);
+    address.call(&format!("GET {EVENTS}"), &[&format!("Authorization: Bearer {ticket}")], b"").expect(401);
+    address.call("POST /api/v1/disruptor/orders/tickets", &[&header], br#"{"ttl": 5}"#).expect(400);
     for ttl in ["0", "86401", "soon"] {
-        call(address, &format!("POST /api/v1/disruptor/orders/tickets?ttl={ttl}"), &[&header], b"")
+        address
+            .call(&format!("POST /api/v1/disruptor/orders/tickets?ttl={ttl}"), &[&header], b"")
             .expect(400);
     }
 }
 
 #[test]
 fn an_expired_ticket_opens_no_connection_and_ends_its_stream() {
-    let (scratch, (header, token)) = (tempfile::tempdir().expect("a directory"), token());
+    let (scratch, (header, token)) = (new_directory(), token());
     configure(scratch.path(), json!({"tokens": [token]}));
     let server = start(scratch.path(), "data");
     let mut opened = None;
@@ -87,7 +88,7 @@ fn an_expired_ticket_opens_no_connection_and_ends_its_stream() {
     });
     let (mut live, path) = opened.expect("it was set");
     let path = path.replace("follow=true", "follow=false");
-    until("the ticket expires", || get(server.address(), &path).text().contains("has expired"));
+    until("the ticket expires", || server.get(&path).text().contains("has expired"));
     until("the stream ends", || live.part().is_err());
 }
 
@@ -97,7 +98,7 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
     let mut narrowed = json!(shop);
     narrowed["pipelines"] = json!(["audit"]);
     for (tokens, expected) in [(json!([other]), 401), (json!([narrowed]), 403)] {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         configure(scratch.path(), json!({"tokens": [shop]}));
         let server = start(scratch.path(), "data");
         let (address, ticket) = (server.address(), ticket(&server, &header, ""));
@@ -113,7 +114,7 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
         let mut head = [0; 12];
         follower.read_exact(&mut head).expect("a response");
         assert_eq!(&head, b"HTTP/1.1 200");
-        call(address, &format!("POST {EVENTS}"), &[&header], b"7").expect(200);
+        address.publish(&[&header], b"7").expect(200);
         until("the event arrives", || socket.read().expect("a message").is_text());
 
         let mut publisher = connect();
@@ -123,10 +124,10 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
         until("the streamed event arrives", || socket.read().expect("a message").is_text());
 
         let (group, mut worker) = ("/api/v1/disruptor/orders/groups/billing", connect());
-        call(address, &format!("PUT {group}"), &[&header], br#"{"start": "new"}"#).expect(201);
+        address.call(&format!("PUT {group}"), &[&header], br#"{"start": "new"}"#).expect(201);
         write!(worker, "POST {group}/pull?wait=60 HTTP/1.1\r\nHost: a\r\n{header}\r\n\r\n").expect("sent");
         let waiting =
-            || call(address, &format!("GET {group}"), &[&header], b"").json()["waiting_workers"] == 1;
+            || address.call(&format!("GET {group}"), &[&header], b"").json()["waiting_workers"] == 1;
         until("the worker waits", waiting);
 
         configure(scratch.path(), json!({"tokens": tokens}));
@@ -142,7 +143,7 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
 
 #[test]
 fn a_ticket_survives_a_restart_and_works_on_servers_with_the_same_secret() {
-    let (scratch, (header, token)) = (tempfile::tempdir().expect("a directory"), token());
+    let (scratch, (header, token)) = (new_directory(), token());
     configure(scratch.path(), json!({"tokens": [token]}));
     let own = ticket(&start(scratch.path(), "a"), &header, "");
     assert_eq!(status(&start(scratch.path(), "a"), &own), 200);

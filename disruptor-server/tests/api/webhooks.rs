@@ -7,7 +7,7 @@ use disruptor_server::Server;
 use serde_json::json;
 use testkit::until;
 
-use crate::client::{EVENTS, Json, call, curl, get};
+use crate::client::{EVENTS, Json, Requests, configured_in, new_directory};
 use crate::idle::has_thread;
 use crate::target::Target;
 
@@ -18,20 +18,18 @@ fn start(scratch: &Path, target: &Target, concurrency: u32) -> Server {
         "allow": {"targets": [target.address]},
         "pipelines": [{"name": "orders", "size": 64, "stages": {"idle_webhook": {"http": stage}}}],
     });
-    let file = scratch.join("config.json");
-    std::fs::write(&file, config.to_string()).expect("written");
-    Server::builder().bind("127.0.0.1:0").data(scratch.join("data")).config(file).start().expect("started")
+    configured_in(scratch, "config.json", config.to_string()).start().expect("started")
 }
 
 #[test]
 fn a_concurrent_webhook_stays_within_the_budget_and_frees_everything_when_idle() {
-    let (scratch, (release, released)) = (tempfile::tempdir().expect("a directory"), channel::<()>());
+    let (scratch, (release, released)) = (new_directory(), channel::<()>());
     let target = Target::start(move |_| released.recv().map_or("200 OK", |()| "").to_owned());
     let server = start(scratch.path(), &target, 64);
-    let used = || get(server.address(), "/api/v1/overview").json()["memory"]["used"]["stages"].as_u64();
+    let used = || server.get("/api/v1/overview").json()["memory"]["used"]["stages"].as_u64();
     let event = json!("a".repeat(256 << 10)).to_string();
     for _ in 0..32 {
-        curl(server.address(), EVENTS, &event).expect(200);
+        server.curl(EVENTS, &event).expect(200);
     }
     until("the stage reserves memory for its events and threads", || used() > Some(1 << 20));
     assert!(used() <= Some(4 << 20), "{:?}", used());
@@ -42,16 +40,15 @@ fn a_concurrent_webhook_stays_within_the_budget_and_frees_everything_when_idle()
         assert_eq!(target.next().body, event);
     }
     until("all is freed", || used() == Some(0) && !has_thread("webhook") && !has_thread("idle_webhook"));
-    let status = get(server.address(), "/api/v1/disruptor/orders").json()["status"]["stages"][0].take();
+    let status = server.get("/api/v1/disruptor/orders").json()["status"]["stages"][0].take();
     assert_eq!((&status["position"], &status["handled"]), (&json!(32), &json!(32)));
-    curl(server.address(), EVENTS, "7").expect(200);
+    server.curl(EVENTS, "7").expect(200);
     assert_eq!(target.next().body, "7");
 }
 
 #[test]
 fn a_cloud_event_is_sent_with_the_attributes_that_it_was_published_with() {
-    let (scratch, target) =
-        (tempfile::tempdir().expect("a directory"), Target::start(|_| "200 OK".to_owned()));
+    let (scratch, target) = (new_directory(), Target::start(|_| "200 OK".to_owned()));
     let server = start(scratch.path(), &target, 1);
     let headers = [
         "ce-specversion: 1.0",
@@ -62,7 +59,7 @@ fn a_cloud_event_is_sent_with_the_attributes_that_it_was_published_with() {
         "ce-buyer: Zo%C3%AB%20%22100%25%22",
         "content-type: application/xml; charset=utf-8",
     ];
-    call(server.address(), &format!("POST {EVENTS}"), &headers, b"<order/>").expect(200);
+    server.publish(&headers, b"<order/>").expect(200);
     let request = target.next();
     for (name, value) in headers.iter().filter_map(|line| line.split_once(": ")) {
         assert_eq!(request.header(name), Some(value), "{}", request.head);
@@ -72,12 +69,10 @@ fn a_cloud_event_is_sent_with_the_attributes_that_it_was_published_with() {
 
 #[test]
 fn a_webhook_gets_the_content_type_that_fits_the_data() {
-    let (scratch, target) =
-        (tempfile::tempdir().expect("a directory"), Target::start(|_| "200 OK".to_owned()));
+    let (scratch, target) = (new_directory(), Target::start(|_| "200 OK".to_owned()));
     let server = start(scratch.path(), &target, 1);
     let sent = |headers: &[&str], body: &str| {
-        call(server.address(), &format!("POST {EVENTS}?until=idle_webhook"), headers, body.as_bytes())
-            .expect(200);
+        server.call(&format!("POST {EVENTS}?until=idle_webhook"), headers, body.as_bytes()).expect(200);
         let request = target.next();
         json!([request.header("content-type"), request.body])
     };
@@ -95,8 +90,8 @@ fn a_webhook_gets_the_content_type_that_fits_the_data() {
     let stages = json!({"unwrap": {"map": ".data? // ."}, "idle_webhook": {"http": {"url": target.url()}}});
     let mapped =
         json!({"name": "orders", "size": 64, "flow": "< unwrap -> idle_webhook >", "stages": stages});
-    call(server.address(), "PUT /api/v1/disruptor/orders", &[], mapped.to_string().as_bytes()).expect(200);
+    server.send("PUT /api/v1/disruptor/orders", mapped.to_string()).expect(200);
     assert_eq!(sent(&[batch], &format!("[{}]", event("3"))), json!(["application/json", "5"]));
     assert_eq!(sent(&["Content-Type: text/plain"], "7"), json!(["application/json", "7"]));
-    assert_eq!(get(server.address(), &format!("{EVENTS}?after=unwrap&from=-1")).json()["data"], 7);
+    assert_eq!(server.get(&format!("{EVENTS}?after=unwrap&from=-1")).json()["data"], 7);
 }

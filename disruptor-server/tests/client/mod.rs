@@ -5,8 +5,9 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use disruptor_server::Server;
+use disruptor_server::{Builder, Server};
 use serde_json::Value;
+use tempfile::TempDir;
 pub(crate) use testkit::http::*;
 
 /// Parses a response. The kit can't do that, because it has no dependencies.
@@ -45,8 +46,74 @@ pub(crate) const EVENTS: &str = "/api/v1/disruptor/orders/events";
 
 /// Starts a server with a pipeline `orders`.
 pub(crate) fn start(directory: &Path) -> Server {
-    let server = Server::builder().bind("127.0.0.1:0").data(directory).start().expect("started");
+    let server = local(directory).start().expect("started");
     let created = curl(server.address(), "/api/v1/disruptor", r#"{"name": "orders"}"#);
     assert!(matches!(created.status, 200 | 201), "{created:?}");
     server
+}
+
+/// Starts a server with a pipeline `orders` in a new directory.
+pub(crate) fn start_fresh() -> (TempDir, Server) {
+    let scratch = new_directory();
+    let server = start(scratch.path());
+    (scratch, server)
+}
+
+pub(crate) fn new_directory() -> TempDir {
+    tempfile::tempdir().expect("a directory")
+}
+
+/// Returns the builder of a server on a free local port.
+pub(crate) fn local(data: impl AsRef<Path>) -> Builder {
+    Server::builder().bind("127.0.0.1:0").data(data.as_ref())
+}
+
+/// Sends requests to a server.
+pub(crate) trait Requests {
+    fn to(&self) -> SocketAddr;
+
+    fn get(&self, path: &str) -> Response {
+        get(self.to(), path)
+    }
+
+    fn curl(&self, path: &str, data: impl AsRef<[u8]>) -> Response {
+        curl(self.to(), path, data)
+    }
+
+    fn call(&self, request: &str, headers: &[&str], body: &[u8]) -> Response {
+        call(self.to(), request, headers, body)
+    }
+
+    /// Sends a request without headers.
+    fn send(&self, request: &str, body: impl AsRef<[u8]>) -> Response {
+        self.call(request, &[], body.as_ref())
+    }
+
+    /// Sends a request to a path below the pipeline `orders`.
+    fn orders(&self, method: &str, path: &str, body: &str) -> Response {
+        self.send(&format!("{method} /api/v1/disruptor/orders{path}"), body)
+    }
+
+    /// Publishes to the pipeline `orders`.
+    fn publish(&self, headers: &[&str], body: &[u8]) -> Response {
+        self.call(&format!("POST {EVENTS}"), headers, body)
+    }
+}
+
+impl Requests for Server {
+    fn to(&self) -> SocketAddr {
+        self.address()
+    }
+}
+
+impl Requests for SocketAddr {
+    fn to(&self) -> SocketAddr {
+        *self
+    }
+}
+
+/// Writes the configuration `file` in `directory`, and returns the builder of a server that uses it.
+pub(crate) fn configured_in(directory: &Path, file: &str, text: impl AsRef<[u8]>) -> Builder {
+    std::fs::write(directory.join(file), text).expect("written");
+    local(directory.join("data")).config(directory.join(file))
 }

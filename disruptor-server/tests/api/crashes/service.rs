@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use testkit::within;
 
 use super::{Supervised, has_alert, obey, stage, try_get};
-use crate::client::{Json, curl, try_call};
+use crate::client::{Json, curl, new_directory, try_call};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
@@ -88,7 +88,7 @@ pub(super) fn add_to(server: Builder, directory: &Path) -> Builder {
 
 /// Starts a server with these marker files, and sends one input to its service.
 fn start(files: &[&str], input: &str) -> Supervised {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     files.iter().for_each(|file| fs::write(scratch.path().join(file), "").expect("written"));
     let mut server = Supervised::start_in(scratch, &[("other", "1")]);
     server.until_service("the service is live", |service| service["phase"] == "live");

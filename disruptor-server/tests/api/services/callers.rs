@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 
 use super::connect::{Peer, encode};
 use super::*;
-use crate::client::call_on;
+use crate::client::{call_on, new_directory};
 
 disruptor! {
     struct Mirror;
@@ -54,17 +54,11 @@ fn start(scratch: &Path, tokens: &[(&str, Role, bool)], grace: Duration) -> (Ser
 }
 
 fn request(server: &Server, secret: &str, target: &str, body: &str) -> Response {
-    call(
-        server.address(),
-        target,
-        &[&format!("Authorization: Bearer {secret}"), "Idempotency-Key: 1"],
-        body.as_bytes(),
-    )
+    server.call(target, &[&format!("Authorization: Bearer {secret}"), "Idempotency-Key: 1"], body.as_bytes())
 }
 
 fn ticket(server: &Server, secret: &str, query: &str) -> Result<String, u16> {
-    let answer = call(
-        server.address(),
+    let answer = server.call(
         &format!("POST {TILL}/tickets?{query}"),
         &[&format!("Authorization: Bearer {secret}")],
         b"",
@@ -84,7 +78,7 @@ fn resume(server: &Server, ticket: &str, session: Option<u64>) -> (Peer, Value) 
 
 #[test]
 fn a_users_ticket_calls_and_queries_one_service_and_nothing_else() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let tokens = [("shop", Role::Write, true), ("anna", Role::Write, false), ("viewer", Role::Read, true)];
     let (server, secrets) = start(scratch.path(), &tokens, Duration::MAX);
     let [anna, ben] =
@@ -111,7 +105,7 @@ fn a_users_ticket_calls_and_queries_one_service_and_nothing_else() {
         format!("{}.{}", anna.rsplit_once('.').expect("parts").0, ben.rsplit_once('.').expect("parts").1);
     let plain = ticket(&server, &secrets[0], "connect=true").expect("issued");
     assert_eq!([&reader, &forged].map(|it| look(it).status), [403, 401]);
-    call(server.address(), &format!("POST {TILL}/query/connect?ticket={plain}"), &[], b"").expect(401);
+    server.call(&format!("POST {TILL}/query/connect?ticket={plain}"), &[], b"").expect(401);
     let api: Value = serde_json::from_str(&disruptor_server::openapi()).expect("JSON");
     for (path, methods) in api["paths"].as_object().expect("paths") {
         let is_allowed = ["/call", "/query", "/query/{name}", "/connect", "/partitions", "/health"]
@@ -130,7 +124,7 @@ fn a_users_ticket_calls_and_queries_one_service_and_nothing_else() {
 
 #[test]
 fn a_repeated_request_keeps_its_caller_until_its_ticket_expires() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (server, _) = start(scratch.path(), &[], Duration::MAX);
     let stream = TcpStream::connect(server.address()).expect("connected");
     let look = |ticket: &str| {
@@ -151,7 +145,7 @@ fn a_repeated_request_keeps_its_caller_until_its_ticket_expires() {
 
 #[test]
 fn another_user_with_the_same_client_id_gets_neither_the_session_nor_the_reply() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (server, secrets) = start(scratch.path(), &[("root", Role::Admin, false)], Duration::MAX);
     let [anna, ben] =
         ["subject=anna", "subject=ben"].map(|it| ticket(&server, &secrets[0], it).expect("issued"));
@@ -183,7 +177,7 @@ fn another_user_with_the_same_client_id_gets_neither_the_session_nor_the_reply()
 
 #[test]
 fn a_client_that_answers_no_heartbeat_expires_although_its_socket_is_open() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (server, _) = start(scratch.path(), &[], Duration::from_secs(1));
     let anna = ticket(&server, "", "subject=anna").expect("issued");
     let (_silent, opened) = resume(&server, &anna, None);
@@ -196,9 +190,9 @@ fn a_client_that_answers_no_heartbeat_expires_although_its_socket_is_open() {
 
 #[test]
 fn the_contract_tells_what_a_type_accepts_from_what_it_writes() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (server, _) = start(scratch.path(), &[], Duration::MAX);
-    let answer = get(server.address(), &format!("{TILL}/openapi.json")).expect(200);
+    let answer = server.get(&format!("{TILL}/openapi.json")).expect(200);
     let api = answer.json();
     for reference in answer.text().split("\"#").skip(1).filter_map(|rest| rest.split('"').next()) {
         assert!(api.pointer(reference).is_some(), "{reference}");

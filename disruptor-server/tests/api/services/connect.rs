@@ -9,6 +9,7 @@ use tungstenite::client::IntoClientRequest;
 use tungstenite::{HandshakeError, Message, WebSocket};
 
 use super::*;
+use crate::client::new_directory;
 
 pub(super) const HELLO: Frame<'_> = hello(VERSION, 7, None);
 
@@ -133,7 +134,7 @@ fn configured(scratch: &Path, config: &Value) -> Builder {
 
 #[test]
 fn calls_are_applied_in_order_and_a_refused_call_affects_no_other() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let config = json!({"pipelines": [{"name": "till", "max_event": "1 KiB"}]});
     let server = configured(scratch.path(), &config).start().expect("started");
     let (mut peer, _) = Peer::open(server.address(), 1, None);
@@ -147,16 +148,16 @@ fn calls_are_applied_in_order_and_a_refused_call_affects_no_other() {
     assert_eq!(amounts(server.address(), "till", ""), [5, 1, 2]);
     assert_eq!(metric(server.address(), "http_answers_total{status=\"4xx\"}"), Some(4.0));
 
-    let plain = get(server.address(), &format!("{TILL}/connect")).expect(400);
+    let plain = server.get(&format!("{TILL}/connect")).expect(400);
     assert!(plain.text().contains("cannot open a WebSocket"), "{}", plain.text());
-    assert_eq!(code(get(server.address(), &format!("{TILL}-outputs/connect"))), (404, "not_service".into()));
+    assert_eq!(code(server.get(&format!("{TILL}-outputs/connect"))), (404, "not_service".into()));
     peer.send(encode(&[Frame::Call { number: 10, input: &[b' '; 70_000] }]));
     assert_eq!(peer.error()["code"], "too_large");
 }
 
 #[test]
 fn a_query_that_waits_holds_up_no_call_and_no_shutdown() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = start(scratch.path(), &Arc::default());
     let (mut peer, _) = Peer::open(server.address(), 1, None);
     peer.send([query(0, "double", i64::MAX), sale(0, 5)].concat());
@@ -171,7 +172,7 @@ fn a_query_that_waits_holds_up_no_call_and_no_shutdown() {
 
 #[test]
 fn a_new_connection_ends_the_old_one_and_gets_its_replies_even_after_a_restart() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::<Build>::default());
+    let (scratch, build) = (new_directory(), Arc::<Build>::default());
     let server = start(scratch.path(), &build);
     let (mut old, welcome) = Peer::open(server.address(), 1, None);
     let since = welcome["sequence"].as_i64();
@@ -203,7 +204,7 @@ fn a_new_connection_ends_the_old_one_and_gets_its_replies_even_after_a_restart()
 
 #[test]
 fn a_copy_of_a_client_gets_no_reply_to_another_call() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = start(scratch.path(), &Arc::default());
     let (mut original, _) = Peer::open(server.address(), 1, None);
     original.send([sale(0, 5), sale(1, 2), sale(2, 1)].concat());
@@ -219,14 +220,14 @@ fn a_copy_of_a_client_gets_no_reply_to_another_call() {
 
 #[test]
 fn an_invalid_handshake_is_refused_as_rfc_6455_says() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = start(scratch.path(), &Arc::default());
     for route in ["connect", "events"] {
         let shake = |version: &str, key: &str| {
             let (version, key) =
                 (format!("Sec-WebSocket-Version: {version}"), format!("Sec-WebSocket-Key: {key}"));
             let headers = ["Connection: Upgrade", "Upgrade: websocket", &version, &key];
-            call(server.address(), &format!("GET {TILL}/{route}"), &headers, b"").expect(400)
+            server.call(&format!("GET {TILL}/{route}"), &headers, b"").expect(400)
         };
         assert_eq!(shake("8", "AAAAAAAAAAAAAAAAAAAAAA==").header("sec-websocket-version"), Some("13"));
         assert!(shake("13", "abc").text().contains("16 random bytes"));
@@ -235,7 +236,7 @@ fn an_invalid_handshake_is_refused_as_rfc_6455_says() {
 
 #[test]
 fn a_violation_ends_the_connection_with_its_place_its_cause_and_the_fix() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = start(scratch.path(), &Arc::default());
     let credit = Peer::open(server.address(), 1, None).1["credit"].as_u64().expect("a credit");
     let ack = |below| encode(&[Frame::Ack { below }]);
@@ -273,7 +274,7 @@ fn a_violation_ends_the_connection_with_its_place_its_cause_and_the_fix() {
 
 #[test]
 fn a_client_may_acknowledge_calls_whose_replies_it_has_not_read() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = start(scratch.path(), &Arc::default());
     let (mut peer, welcome) = Peer::open(server.address(), 1, None);
     let calls = welcome["credit"].as_u64().expect("a credit") + 100;
@@ -289,7 +290,7 @@ fn a_client_may_acknowledge_calls_whose_replies_it_has_not_read() {
 fn a_client_that_does_not_read_stalls_only_itself_and_is_dropped() {
     const CALLS: u64 = 2_000;
     static SHOWN: AtomicI64 = AtomicI64::new(0);
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let show = |total: i64| {
         SHOWN.fetch_add(1, SeqCst);
         if total == 0 { " ".repeat(1 << 17) } else { total.to_string() }
@@ -318,7 +319,7 @@ fn a_client_that_does_not_read_stalls_only_itself_and_is_dropped() {
 
 #[test]
 fn a_large_message_needs_memory_and_its_buffer_gives_way_to_other_requests() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let config =
         json!({"server": {"memory": "16 MiB"}, "pipelines": [{"name": "till", "max_event": "16 MiB"}]});
     let server = configured(scratch.path(), &config).start().expect("started");
@@ -330,7 +331,7 @@ fn a_large_message_needs_memory_and_its_buffer_gives_way_to_other_requests() {
     let (mut late, _) = Peer::open(address, 2, None);
     late.send(encode(&[Frame::Call { number: 0, input: &large }]));
     assert_eq!(late.error()["code"], "memory_full");
-    let waiting = std::thread::spawn(move || curl(address, &format!("{TILL}/call"), large));
+    let waiting = std::thread::spawn(move || address.curl(&format!("{TILL}/call"), large));
     assert_eq!(holder.error()["code"], "memory_full");
     drop(holder);
     assert_eq!(waiting.join().expect("no panic").expect(200).json()["reply"], 2);
@@ -338,7 +339,7 @@ fn a_large_message_needs_memory_and_its_buffer_gives_way_to_other_requests() {
 
 #[test]
 fn each_call_counts_against_the_rate_limit_and_waits_instead_of_failing() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let config = json!({"server": {"limits": {"requests_per_second": 20}}});
     let server = configured(scratch.path(), &config).start().expect("started");
     let started = std::time::Instant::now();
@@ -351,7 +352,7 @@ fn each_call_counts_against_the_rate_limit_and_waits_instead_of_failing() {
 
 #[test]
 fn calls_need_a_token_that_may_write_or_its_ticket_for_connecting() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let [(write, mut writer), (read, reader)] =
         [Role::Write, Role::Read].map(|role| Token::generate("shop", role).expect("random"));
     let [write, read] = [write, read].map(|secret| format!("Bearer {secret}"));
@@ -361,14 +362,14 @@ fn calls_need_a_token_that_may_write_or_its_ticket_for_connecting() {
     let address = server.address();
     let ticket = |query: &str| {
         let answer =
-            call(address, &format!("POST {TILL}/tickets{query}"), &[&format!("Authorization: {write}")], b"");
+            address.call(&format!("POST {TILL}/tickets{query}"), &[&format!("Authorization: {write}")], b"");
         format!("?ticket={}", answer.expect(200).json()["ticket"].as_str().expect("a ticket"))
     };
     let (for_events, for_calls) = (ticket(""), ticket("?connect=true"));
     assert_eq!(Peer::upgrade(address, "", &[]).err(), Some(401));
     assert_eq!(Peer::upgrade(address, &for_events, &[]).err(), Some(401));
     assert_eq!(Peer::upgrade(address, &for_calls, &[("origin", "https://other.example")]).err(), Some(403));
-    get(address, &format!("{TILL}/events{for_calls}")).expect(401);
+    address.get(&format!("{TILL}/events{for_calls}")).expect(401);
 
     let browser = Peer::upgrade(address, &for_calls, &[("origin", "https://shop.example")]);
     let (mut browser, _) = browser.expect("upgraded").greet(1, None);

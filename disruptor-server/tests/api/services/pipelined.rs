@@ -7,7 +7,7 @@ use disruptor_server::{Role, Token};
 use testkit::LONG;
 
 use super::*;
-use crate::client::read_head;
+use crate::client::{new_directory, read_head};
 
 fn request(path: &str, body: impl ToString) -> String {
     let body = body.to_string();
@@ -38,7 +38,7 @@ fn receive(mut stream: TcpStream) -> Vec<Value> {
 
 #[test]
 fn calls_enter_the_log_before_the_first_is_answered_and_a_query_waits_for_them() {
-    let (scratch, build) = (tempfile::tempdir().expect("a directory"), Arc::<Build>::default());
+    let (scratch, build) = (new_directory(), Arc::<Build>::default());
     let server = start(scratch.path(), &build);
     build.blocks.store(true, SeqCst);
     let (invalid, query) = (request(&format!("{TILL}/call"), "{"), request(&format!("{TILL}/query"), ""));
@@ -53,7 +53,7 @@ fn calls_enter_the_log_before_the_first_is_answered_and_a_query_waits_for_them()
 
 #[test]
 fn calls_that_repeat_a_head_get_the_same_responses_and_the_current_settings() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let ((secret, token), config) =
         (Token::generate("shop", Role::Write).expect("random"), scratch.path().join("a.json"));
     let configure =
@@ -85,11 +85,11 @@ fn calls_that_repeat_a_head_get_the_same_responses_and_the_current_settings() {
 
 #[test]
 fn more_requests_than_may_be_in_flight_keep_their_order_even_for_a_single_producer() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = plain(scratch.path()).start().expect("started");
     for (name, producers, count) in [("many", "multi", 300), ("one", "single", 5)] {
         let definition = json!({"name": name, "producers": producers, "size": 64});
-        curl(server.address(), "/api/v1/disruptor", definition.to_string()).expect(201);
+        server.curl("/api/v1/disruptor", definition.to_string()).expect(201);
         let path = format!("/api/v1/disruptor/{name}/events");
         let requests: Vec<_> = (0..count).map(|amount| request(&path, json!({"amount": amount}))).collect();
         let sequences: Vec<_> =
@@ -101,13 +101,13 @@ fn more_requests_than_may_be_in_flight_keep_their_order_even_for_a_single_produc
 
 #[test]
 fn the_outputs_of_a_call_can_be_read_as_soon_as_it_is_answered() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let server = start(scratch.path(), &Arc::default());
     let (address, group) = (server.address(), "/api/v1/disruptor/till-outputs/groups/all");
-    call(address, &format!("PUT {group}"), &[], b"{}").expect(201);
+    address.call(&format!("PUT {group}"), &[], b"{}").expect(201);
     for amount in 1..=3 {
         sell(address, amount);
-        assert_eq!(curl(address, &format!("{group}/pull"), "").json()["events"][0]["data"]["amount"], amount);
+        assert_eq!(address.curl(&format!("{group}/pull"), "").json()["events"][0]["data"]["amount"], amount);
     }
     for amount in 4..=6 {
         sell(address, amount);
