@@ -39,7 +39,7 @@ pub(crate) struct App {
     settings: RwLock<Arc<Policy>>,
     reloads: watch::Sender<()>,
     acceptor: RwLock<Acceptor>,
-    logs_requests: bool,
+    pub(crate) logs_requests: bool,
     pub(crate) counters: Counters,
     pub(crate) started: Instant,
     pub(crate) clients: Clients,
@@ -153,10 +153,6 @@ impl App {
         self.acceptor.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(crate) fn logs_requests(&self) -> bool {
-        self.logs_requests
-    }
-
     /// Applies new settings to subsequent requests, and a new certificate to subsequent connections.
     pub(crate) fn reload(&self, settings: Policy, acceptor: Acceptor) {
         // A stage's error must not reveal the names of other pipelines to a token with a limited scope.
@@ -198,8 +194,7 @@ impl App {
     /// Whether a client's IP address belongs to a server in the cluster. Only a positive result is cached,
     /// because a server can join later.
     pub(crate) fn is_member(&self, client: &Client) -> bool {
-        let is_known_member = client.is_member.get().is_some();
-        if is_known_member {
+        if client.is_member.get().is_some() {
             return true;
         }
         let Some(cluster) = &self.cluster else { return false };

@@ -135,7 +135,7 @@ impl Builder {
         self.data = data.unwrap_or(self.data);
         self.logs |= log_requests;
         // `--node` needs a cluster, from `--cluster`, from peers or from the configuration. The configuration
-        // isn't read yet, so set a flag for `with_cluster_settings` to check later.
+        // isn't read yet, so set a flag for `read_config` to check later.
         self.is_node_given_without_cluster |= node.is_some() && !cluster;
         let joins_cluster = cluster || node.is_some() || peers.is_some();
         if joins_cluster {

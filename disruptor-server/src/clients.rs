@@ -26,7 +26,7 @@ impl Clients {
                 // The map holds one reference, and any other belongs to a connection.
                 let has_connection = Arc::strong_count(client) > 1;
                 // Keep a recent caller too. Otherwise it could reset its rate limit by reconnecting.
-                has_connection || client.has_called_this_second(now)
+                has_connection || client.second.load(Ordering::Relaxed) == client.second_of(now)
             });
             let kept = clients.len();
             clients.reserve(kept);
@@ -64,25 +64,16 @@ impl Client {
         now.duration_since(self.since).as_secs() as u32
     }
 
-    /// Whether the client's last request was counted in the same second as `now`, so that its count still
-    /// matters for the rate limit.
-    fn has_called_this_second(&self, now: Instant) -> bool {
-        // Relaxed: a request that is counted for the wrong second does no harm.
-        self.second.load(Ordering::Relaxed) == self.second_of(now)
-    }
-
     /// Adds `requests` to this second's count, and returns how many of them fit within `per_second`.
     pub(crate) fn allow(&self, now: Instant, per_second: u32, requests: u32) -> u32 {
         let second = self.second_of(now);
         // Relaxed: a request that is counted for the wrong second does no harm.
-        let previous_second = self.second.fetch_max(second, Ordering::Relaxed);
         // The first request of a new second restarts the count.
-        if second > previous_second {
+        if second > self.second.fetch_max(second, Ordering::Relaxed) {
             self.requests.store(0, Ordering::Relaxed);
         }
         let earlier_requests = self.requests.fetch_add(requests, Ordering::Relaxed);
-        let remaining_quota = per_second.saturating_sub(earlier_requests);
-        remaining_quota.min(requests)
+        per_second.saturating_sub(earlier_requests).min(requests)
     }
 
     /// Returns when this client's next second begins, in which its rate limit allows requests again.

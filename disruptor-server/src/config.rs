@@ -112,9 +112,7 @@ impl Config {
         let mut add = |found: Vec<Problem>, place: &str| {
             problems.extend(found.into_iter().map(|problem| problem.within(place)));
         };
-        if let Some(problem) = crate::memory::check(self.server.memory) {
-            add(vec![problem], "/server/memory");
-        }
+        add(Vec::from_iter(crate::memory::check(self.server.memory)), "/server/memory");
         add(crate::auth::check_scopes(&self.server.tokens), "/server/tokens");
         add(crate::tickets::check_secret(self.server.ticket_secret.as_ref()), "/server/ticket_secret");
         if self.pipelines.is_empty() {
@@ -124,9 +122,7 @@ impl Config {
             add(crate::pipeline::own_problems(&dummy), "/defaults");
         }
         // This must come before the pipelines are checked, because they are checked against the allowlist.
-        if let Err(found) = kinds.allow(allow) {
-            add(found, "/allow");
-        }
+        add(kinds.allow(allow).err().unwrap_or_default(), "/allow");
         problems.extend(check_pipelines(&self.pipelines, kinds));
         problems
     }

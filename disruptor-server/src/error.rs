@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use disruptor_api::Problem;
 use disruptor_engine::config::ConfigError;
 
 pub(crate) type Result<T = (), E = Error> = std::result::Result<T, E>;
@@ -75,8 +76,14 @@ pub enum Error {
     Busy(String),
 }
 
-impl From<Vec<disruptor_api::Problem>> for Error {
-    fn from(problems: Vec<disruptor_api::Problem>) -> Self {
+impl From<Problem> for Error {
+    fn from(problem: Problem) -> Self {
+        vec![problem].into()
+    }
+}
+
+impl From<Vec<Problem>> for Error {
+    fn from(problems: Vec<Problem>) -> Self {
         Self::Config(ConfigError { problems })
     }
 }

@@ -181,11 +181,6 @@ fn parse_settlement_line(line: &str) -> Option<(&str, Sequence, Settlement)> {
     Some((scope, sequence.parse().ok()?, Settlement::parse(settlement)?))
 }
 
-/// Returns the time in a line `@TIME` of a note, or `None` if the line holds anything else.
-fn parse_time_line(line: &str) -> Option<u64> {
-    line.strip_prefix('@')?.parse().ok()
-}
-
 /// Whether a settlement for `scope` applies to a dead letter whose own scope is `letter_scope`.
 fn covers(scope: &str, letter_scope: &str) -> bool {
     scope == ALL_STAGES || scope == letter_scope || scope == stage_of(letter_scope)
@@ -269,17 +264,14 @@ impl Settlements {
         };
         let old_file = OldFile::read(&mut file)?;
         // The file has only the number of each dead letter. Read all letters to get their stages and events.
-        letters.read(0, |letter| settlements.add_from_file(&old_file, letter)).map_err(io::Error::other)?;
+        let add = |letter: &DeadLetter<'_>| {
+            let Some(settlement) = old_file.find(letter) else { return };
+            let sequence = letter.event.sequence;
+            settlements.add(letter.consumer, Subject { sequence, time: None }, settlement);
+            settlements.notes[note_index(sequence)].has_unsaved_from_file = true;
+        };
+        letters.read(0, add).map_err(io::Error::other)?;
         Ok(settlements)
-    }
-
-    /// If `old_file` has a settlement for `letter`, records that settlement in memory.
-    fn add_from_file(&mut self, old_file: &OldFile, letter: &DeadLetter<'_>) {
-        let Some(settlement) = old_file.find(letter) else { return };
-        let sequence = letter.event.sequence;
-        let stage_scope = letter.consumer;
-        self.add(stage_scope, Subject { sequence, time: None }, settlement);
-        self.notes[note_index(sequence)].has_unsaved_from_file = true;
     }
 
     /// Returns what was done about a letter, if anything. If several settlements apply, the first of these
@@ -289,7 +281,9 @@ impl Settlements {
     /// 2. A settlement of its event for all stages.
     /// 3. A dismissal of this letter.
     pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
-        let own = self.find_own(letter);
+        let own = self
+            .find_in_scope(&scope(letter), letter)
+            .or_else(|| self.find_in_scope(letter.consumer, letter));
         if matches!(own, Some(Settlement::Sent(_))) {
             return own;
         }
@@ -305,14 +299,6 @@ impl Settlements {
     /// Returns the numbers of the letters that aren't settled.
     pub(crate) fn open_numbers(&self) -> &BTreeSet<Sequence> {
         &self.open_numbers
-    }
-
-    /// Returns the settlement that was recorded for this dead letter or for its stage. Unlike `find`, this
-    /// ignores a settlement that was recorded for all stages.
-    fn find_own(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
-        // Releases up to 63fbeac used the name of the stage as the scope.
-        let stage_scope = letter.consumer;
-        self.find_in_scope(&scope(letter), letter).or_else(|| self.find_in_scope(stage_scope, letter))
     }
 
     /// Returns the settlement that was recorded under `scope` for the event of `letter`.
@@ -332,8 +318,7 @@ impl Settlements {
         let note = &mut self.notes[note_index(subject.sequence)];
         let settlements = note.settlements.entry(scope.to_owned()).or_default();
         // A dismissed dead letter can still be resent, but a resent letter can't be dismissed.
-        let is_resend = matches!(settlement, Settlement::Sent(_));
-        if is_resend || !settlements.contains_key(&subject) {
+        if matches!(settlement, Settlement::Sent(_)) || !settlements.contains_key(&subject) {
             settlements.insert(subject, settlement);
         }
         self.remove_open_letters(scope, subject);
@@ -344,25 +329,16 @@ impl Settlements {
     fn remove_open_letters(&mut self, scope: &str, subject: Subject) {
         let Subject { sequence, time } = subject;
         // A settlement without a time applies only to the first event that failed with this sequence.
-        let first_time = self.first_times.get(&sequence).copied();
-        let event_time = time.or(first_time);
+        let event_time = time.or(self.first_times.get(&sequence).copied());
         let Some(open) = self.open.get_mut(&sequence) else { return };
-        let is_settled = |letter: &mut OpenLetter| {
-            let is_same_event = event_time == Some(letter.time);
-            covers(scope, &letter.scope) && is_same_event
-        };
+        let is_settled =
+            |letter: &mut OpenLetter| covers(scope, &letter.scope) && event_time == Some(letter.time);
         for letter in open.extract_if(.., is_settled) {
             self.open_numbers.remove(&letter.number);
         }
         if open.is_empty() {
             self.open.remove(&sequence);
         }
-    }
-
-    /// Reads any new notes and dead letters. On a standby, these are replicated from the leader.
-    fn refresh(&mut self, stream: &Stream, letters: &DeadLetters) -> io::Result<()> {
-        self.read_changed_notes(stream)?;
-        self.read_new_letters(letters)
     }
 
     /// Records the settlements of each note that has changed in the stream since it was last read.
@@ -389,7 +365,7 @@ impl Settlements {
         for line in text.lines() {
             if let Some((scope, sequence, settlement)) = parse_settlement_line(line) {
                 // The event's time is in the line before, unless release 63fbeac wrote the settlement.
-                let time = parse_time_line(previous_line);
+                let time = previous_line.strip_prefix('@').and_then(|time| time.parse().ok());
                 self.add(scope, Subject { sequence, time }, settlement);
             }
             previous_line = line;
@@ -482,7 +458,8 @@ impl SettlementCache {
                 empty_cache.insert(Settlements::from_file(&path, letters)?)
             }
         };
-        settlements.refresh(&self.stream, letters)?;
+        settlements.read_changed_notes(&self.stream)?;
+        settlements.read_new_letters(letters)?;
         settlements.charge_memory(&self.stream);
         Ok(guard)
     }
@@ -531,12 +508,10 @@ impl SettlementCache {
         let settlements = guard.as_mut().expect("it was just read");
         for (index, note) in settlements.notes.iter_mut().enumerate() {
             // `lock_and_refresh` reads the old file when it fills the cache, and flags the affected notes.
-            if !note.has_unsaved_from_file {
-                continue;
-            }
             // While the flag is set, `save` writes all of the note's settlements.
-            let no_new_lines = "";
-            if let Err(error) = note.save(&self.stream, index, no_new_lines) {
+            if note.has_unsaved_from_file
+                && let Err(error) = note.save(&self.stream, index, "")
+            {
                 // `save` clears the flag even if it fails. Drop the cache, so that the next call reads the
                 // old file again and restores the flag.
                 *guard = None;
@@ -556,9 +531,7 @@ impl SettlementCache {
             Ok(None) | Err(Error::Journal(disruptor_journal::Error::Locked { .. })) => return Ok(None),
             Err(error) => return Err(io::Error::other(error)),
         };
-        let mut guard = self.lock_and_refresh(&letters)?;
-        let settlements = guard.as_mut().expect("it was just read");
-        settlements.summarize(&letters)
+        self.lock_and_refresh(&letters)?.as_mut().expect("it was just read").summarize(&letters)
     }
 }
 

@@ -38,15 +38,17 @@ impl Local {
     pub fn start(file: &Path, data: &Path) -> Result<Self> {
         let mut kinds = StageKinds::default().for_run_command();
         let mut definitions = Config::open_any(file, &mut kinds)?.pipelines;
-        read_stdin_by_default(&mut definitions);
+        if definitions.iter().all(|definition| definition.inputs.is_empty())
+            && let Some(first) = definitions.first_mut()
+        {
+            let input = InputDefinition::Stdin(StdinInput::default());
+            first.inputs.insert("stdin".to_owned(), input);
+        }
         let first_name = definitions.first().map(|definition| definition.name.clone());
         let is_interrupted = watch_signals().map_err(Error::Start)?;
         let mut pipelines = start_pipelines(definitions, data, &kinds)?;
         // `start_pipelines` has reordered the pipelines. Move the file's first pipeline back to the front.
-        pipelines.sort_by_key(|pipeline| {
-            let is_first_in_file = Some(&pipeline.spec().name) == first_name.as_ref();
-            if is_first_in_file { 0_u8 } else { 1 }
-        });
+        pipelines.sort_by_key(|pipeline| Some(&pipeline.spec().name) != first_name.as_ref());
         Ok(Self { pipelines, is_interrupted, events_when_quiet: None })
     }
 
@@ -78,18 +80,8 @@ impl Local {
         // Require two consecutive quiet checks with the same number of events. During a single check, one
         // pipeline may publish to another pipeline that was already found quiet.
         let was_quiet = self.events_when_quiet == Some(events);
-        self.events_when_quiet = if is_quiet { Some(events) } else { None };
+        self.events_when_quiet = is_quiet.then_some(events);
         is_quiet && was_quiet
-    }
-}
-
-/// Makes the first pipeline read standard input, if no pipeline has an input.
-fn read_stdin_by_default(definitions: &mut [Definition]) {
-    if definitions.iter().all(|definition| definition.inputs.is_empty())
-        && let Some(first) = definitions.first_mut()
-    {
-        let input = InputDefinition::Stdin(StdinInput::default());
-        first.inputs.insert("stdin".to_owned(), input);
     }
 }
 

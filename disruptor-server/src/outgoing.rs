@@ -24,7 +24,7 @@ pub(crate) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     }
 }
 
-fn crypto() -> Arc<CryptoProvider> {
+pub(crate) fn crypto() -> Arc<CryptoProvider> {
     #[expect(deprecated, reason = "the other provider takes minutes to build, and needs cmake")]
     Arc::new(rustls::crypto::ring::default_provider())
 }

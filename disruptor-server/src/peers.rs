@@ -45,10 +45,7 @@ impl Connections {
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let certificates = match ca_file {
-            Some(path) => read_ca_file(path)?,
-            None => Vec::new(),
-        };
+        let certificates = ca_file.map(read_ca_file).transpose()?.unwrap_or_default();
         let connector = HttpsConnector::from((tcp, tls_config(&certificates)));
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT);

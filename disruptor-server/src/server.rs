@@ -120,22 +120,15 @@ impl Server {
     /// Returns an [`Error`], and changes nothing, if the configuration is invalid. Also returns one if a new
     /// pipeline can't be created, or an edit of one is refused. All else has been applied then.
     pub fn reload(&self) -> Result {
-        let config = self.reload_settings()?;
-        self.add_pipelines(config)
+        self.add_pipelines(self.reload_settings()?)
     }
 
     /// Like [`reload`](Self::reload), but logs what has become of the configuration.
     fn reload_and_log(&self) {
-        let config = match self.reload_settings() {
-            Ok(config) => config,
-            Err(error) => {
-                log(format_args!("kept the old configuration: {error}"));
-                return;
-            }
-        };
-        match self.add_pipelines(config) {
-            Ok(()) => log(format_args!("reloaded the configuration")),
-            Err(error) => log(format_args!("reloaded the settings, but not all pipelines: {error}")),
+        match self.reload_settings().map(|config| self.add_pipelines(config)) {
+            Ok(Ok(())) => log(format_args!("reloaded the configuration")),
+            Ok(Err(error)) => log(format_args!("reloaded the settings, but not all pipelines: {error}")),
+            Err(error) => log(format_args!("kept the old configuration: {error}")),
         }
     }
 
@@ -156,7 +149,7 @@ impl Server {
         config.server.check_exposure(self.address)?;
         if let Some(cluster) = &app.cluster {
             // A reload doesn't change the secrets.
-            config.server.check_cluster_secret(&cluster.settings).map_err(|problem| vec![problem])?;
+            config.server.check_cluster_secret(&cluster.settings)?;
         }
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
         // Nothing below can fail, so the settings are never applied in part.

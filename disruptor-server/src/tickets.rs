@@ -146,14 +146,16 @@ impl TicketKeys {
     fn keys(&self, if_missing: IfMissing) -> io::Result<Vec<hmac::Key>> {
         let mut keys = lock(&self.keys);
         if keys.is_empty() {
-            let secret = match self.stored_secret()? {
-                Some(secret) => secret,
-                None if if_missing == IfMissing::Create => {
+            let secret = match fs::read_to_string(&self.file) {
+                Ok(secret) if secret.len() >= MIN_SECRET_BYTES => secret,
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                // The file is missing or too short.
+                _ if if_missing == IfMissing::Create => {
                     let secret = random_secret()?;
                     files::replace_with_mode(&self.file, secret.as_bytes(), 0o600)?;
                     secret
                 }
-                None => return Ok(Vec::new()),
+                _ => return Ok(Vec::new()),
             };
             keys.push(key(&secret));
         }
@@ -170,16 +172,6 @@ impl TicketKeys {
         Some(URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Reads a single server's secret. Returns `None` if the file is missing or too short.
-    fn stored_secret(&self) -> io::Result<Option<String>> {
-        match fs::read_to_string(&self.file) {
-            Ok(secret) if secret.len() >= MIN_SECRET_BYTES => Ok(Some(secret)),
-            Ok(_) => Ok(None),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Returns a signed ticket for this token and this pipeline, which expires at the Unix time
     /// `expiry_seconds`. With `user`, the ticket also names that end user. The first call may write a new
     /// secret to the disk.
@@ -193,8 +185,7 @@ impl TicketKeys {
         let user = user.map(|user| URL_SAFE_NO_PAD.encode(user));
         let text = signed_text(expiry_seconds, token, pipeline, user.as_deref());
         let keys = self.keys(IfMissing::Create)?;
-        let signing_key = &keys[0];
-        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(signing_key, text.as_bytes()));
+        let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&keys[0], text.as_bytes()));
         let id = token_id(token);
         match user {
             None => Ok(format!("{expiry_seconds}.{id}.{signature}")),

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use crate::Error;
 use crate::settings::Tls;
@@ -30,9 +30,7 @@ pub(crate) fn acceptor(tls: Option<&Tls>) -> Result<Acceptor, Error> {
         .and_then(Iterator::collect)
         .map_err(|error| failed(&tls.certificate, &error))?;
     let key = PrivateKeyDer::from_pem_file(&tls.key).map_err(|error| failed(&tls.key, &error))?;
-    #[expect(deprecated, reason = "the other provider needs cmake on some systems")]
-    let provider = crypto::ring::default_provider();
-    let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
+    let mut config = ServerConfig::builder_with_provider(crate::outgoing::crypto())
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(certificates, key))
         .map_err(|error| failed(&tls.certificate, &error))?;

@@ -53,24 +53,13 @@ fn is_set_to(name: &str, wanted: &str) -> bool {
 fn traces_url(collector: &str) -> String {
     // This variable overrides a `collector` from the environment, but not one from a flag or the program. The
     // origin of `collector` isn't known here, so compare it with the variables' values.
-    if let Some(url) = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") {
-        let is_collector_from_environment =
-            url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector);
-        if is_collector_from_environment {
-            // This URL is complete, so no path is appended to it.
-            return url;
-        }
+    if let Some(url) = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
+        && (url == collector || is_set_to("OTEL_EXPORTER_OTLP_ENDPOINT", collector))
+    {
+        // This URL is complete, so no path is appended to it.
+        return url;
     }
     format!("{}/v1/traces", collector.trim_end_matches('/'))
-}
-
-/// Returns the exporter's timeout. Its environment variable counts milliseconds. If that is unset, 0 or
-/// invalid, the default applies.
-fn exporter_timeout() -> Duration {
-    match exporter_variable("TIMEOUT").and_then(|text| text.parse::<NonZeroU32>().ok()) {
-        Some(millis) => Duration::from_millis(millis.get().into()),
-        None => DEFAULT_TIMEOUT,
-    }
 }
 
 /// Builds the exporter that sends spans to `collector`, with the environment's settings. An error is the
@@ -80,7 +69,10 @@ fn build_exporter(collector: &str) -> Result<SpanExporter, String> {
         log(format_args!("warning: traces are sent as http/protobuf; `{protocol}` isn't supported"));
     }
     let endpoint = traces_url(collector);
-    let timeout = exporter_timeout();
+    let timeout = match exporter_variable("TIMEOUT").and_then(|text| text.parse::<NonZeroU32>().ok()) {
+        Some(millis) => Duration::from_millis(millis.get().into()),
+        None => DEFAULT_TIMEOUT,
+    };
     let certificates = match exporter_variable("CERTIFICATE") {
         Some(path) => read_certificates(Path::new(&path))
             .map_err(|error| format!("cannot use the certificates in {path}: {error}"))?,
@@ -171,8 +163,7 @@ pub(crate) fn end_with(span: Span, response: Response<Body>) -> Response<Body> {
     if response.status().is_server_error() {
         span.record("otel.status_code", "error");
     }
-    let is_streamed = response.body().size_hint().exact().is_none();
-    if !is_streamed {
+    if response.body().size_hint().exact().is_some() {
         return response;
     }
     // A span ends when it is dropped. The closure changes no frame, and only makes the body own the span.

@@ -196,11 +196,8 @@ impl Wanted {
         } else {
             (stream.first_sequence()?, stream.committed())
         };
-        let end = match self.to {
-            // `clamp` panics if its upper bound is below its lower one.
-            Some(to) => to.clamp(oldest, committed.max(oldest)),
-            None => committed,
-        };
+        // `clamp` panics if its upper bound is below its lower one.
+        let end = self.to.map_or(committed, |to| to.clamp(oldest, committed.max(oldest)));
         Ok(oldest..end)
     }
 
@@ -218,7 +215,7 @@ impl Wanted {
             let mut events = self.open(stream, last..range.end)?;
             // After a failover, `last` may name another event, so compare the checksums. Reading the checksum
             // moves `events` on to `last + 1`.
-            if read_checksum(&mut events, buffer)? == Some(checksum) {
+            if events.read(buffer, 1)? && crc32c::crc32c(buffer.bytes()) == checksum {
                 return Ok(Start { first: last + 1, continues: true, events });
             }
         }
@@ -232,13 +229,6 @@ impl Wanted {
             Ok(Events::of(stream, range))
         }
     }
-}
-
-fn read_checksum(events: &mut Events, batch: &mut Batch) -> Result<Option<u32>, ConsumeError> {
-    // `read` stops adding events once it has `min_bytes`, so with 1 it reads a single event.
-    let min_bytes = 1;
-    let has_event = events.read(batch, min_bytes)?;
-    Ok(has_event.then(|| crc32c::crc32c(batch.bytes())))
 }
 
 /// Returns the `wanted` events as records, after a first record with their bounds.
@@ -260,9 +250,8 @@ fn read_record(events: &mut Events, batch: &mut Batch, kind: Kind) -> Result<Opt
     if !events.read(batch, RECORD_BYTES)? {
         return Ok(None);
     }
-    let event_count = batch.ends().len();
     // `push_item` puts a length of 4 bytes before each event.
-    let mut data = Vec::with_capacity(batch.size() + 4 * event_count);
+    let mut data = Vec::with_capacity(batch.size() + 4 * batch.ends().len());
     for event in (batch.first()..batch.end()).filter_map(|sequence| batch.get(sequence)) {
         push_item(&mut data, event);
     }

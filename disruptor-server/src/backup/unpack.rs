@@ -4,7 +4,6 @@
 
 use std::fmt::Display;
 use std::fs;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use disruptor_api::backup::{Bounds, Kind, Record};
@@ -78,30 +77,6 @@ fn append_events(stream: &mut Restore, record: Record<'_>, first: Sequence) -> R
     stream.append(needed).map_err(stream_failed)
 }
 
-fn add_state(stream: &mut Restore, record: Record<'_>) -> Result {
-    let consumer = record.name.to_owned();
-    let state = SavedState { consumer, next: record.sequence, bytes: record.data.into() };
-    stream.add(&Part::State(state)).map_err(stream_failed)
-}
-
-/// Stores the position and the outcomes of the consumer that the record names.
-fn add_position(stream: &mut Restore, record: Record<'_>) -> Result {
-    let consumer = record.name.to_owned();
-    // `outcomes` covers the events in `from..position`. A backup has all outcomes, so `from` is 0.
-    let progress = Progress { consumer, from: 0, position: record.sequence, outcomes: record.data.into() };
-    stream.add(&Part::Progress(progress)).map_err(stream_failed)
-}
-
-/// Whether a consumer's name stands for `RESTORED_NOTE`.
-fn is_restored_note(consumer: &str) -> bool {
-    consumer.strip_prefix("_note-") == Some(RESTORED_NOTE)
-}
-
-/// Whether the definition has an input with this name, and the name may be part of a file name.
-fn has_valid_input(definition: Option<&Definition>, name: &str) -> bool {
-    definition.is_some_and(|it| it.inputs.contains_key(name)) && inputs::is_valid_name(name)
-}
-
 impl Unpacker {
     /// Prepares to restore the pipeline `name` in the data directory `data`.
     ///
@@ -143,12 +118,7 @@ impl Unpacker {
         if self.definition.is_none() {
             return self.set_definition(record);
         }
-        self.add_content(record, first..next)
-    }
-
-    /// Stores a record that follows the definition, or fails if it doesn't fit there. `events` has the
-    /// sequences of all the backup's events.
-    fn add_content(&mut self, record: Record<'_>, events: Range<Sequence>) -> Result {
+        let events = first..next;
         let stream = match &mut self.stream {
             Some(stream) => stream,
             unopened => {
@@ -162,14 +132,28 @@ impl Unpacker {
                 Err(invalid(format_args!("`{}` is ahead of the events", name.escape_debug())))
             }
             // `finish` adds the current restore to this list, and then writes it.
-            Kind::State if is_restored_note(name) => {
+            Kind::State if name.strip_prefix("_note-") == Some(RESTORED_NOTE) => {
                 self.earlier_restores = data.into();
                 Ok(())
             }
-            Kind::State => add_state(stream, record),
-            Kind::Position => add_position(stream, record),
+            Kind::State => {
+                let state = SavedState { consumer: name.to_owned(), next: sequence, bytes: data.into() };
+                stream.add(&Part::State(state)).map_err(stream_failed)
+            }
+            Kind::Position => {
+                let progress = Progress {
+                    consumer: name.to_owned(),
+                    from: 0,
+                    position: sequence,
+                    outcomes: data.into(),
+                };
+                stream.add(&Part::Progress(progress)).map_err(stream_failed)
+            }
             Kind::Timer => stream.add(&Part::Timer(sequence, data.into())).map_err(stream_failed),
-            Kind::Input if has_valid_input(self.definition.as_ref(), name) => {
+            Kind::Input
+                if self.definition.as_ref().is_some_and(|it| it.inputs.contains_key(name))
+                    && inputs::is_valid_name(name) =>
+            {
                 inputs::import_positions(&self.directory, name, data).map_err(failed)
             }
             // Events must leave no gap. If they begin too early, `append_events` skips or refuses them.

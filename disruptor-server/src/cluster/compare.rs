@@ -63,7 +63,10 @@ impl<'a> Comparison<'a> {
     fn ask_voters(&mut self, request: &Events<'_>, own_checksum: u32) -> Verdict {
         let mut equal = vec![self.cluster.node().to_owned()];
         let mut different = Vec::new();
-        for voter in self.other_voters() {
+        let mut voters = self.cluster.replicas.other_voters(self.pipeline);
+        // Begin after this server's name, so that no two voters ask the same one first.
+        voters.sort_by_key(|voter| (voter.as_str() < self.cluster.node(), voter.clone()));
+        for voter in voters {
             let Some(checksum) = self.ask(&voter, request) else { continue };
             if checksum != own_checksum {
                 different.push(voter);
@@ -85,13 +88,6 @@ impl<'a> Comparison<'a> {
             equal.join(" and "),
             different.join(" and ")
         ))
-    }
-
-    /// Returns the other voters, beginning after this server's name. No two voters ask the same one first.
-    fn other_voters(&self) -> Vec<String> {
-        let mut voters = self.cluster.replicas.other_voters(self.pipeline);
-        voters.sort_by_key(|voter| (voter.as_str() < self.cluster.node(), voter.clone()));
-        voters
     }
 
     /// A server that has failed to respond isn't asked again in this pass.

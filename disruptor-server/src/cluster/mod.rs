@@ -43,7 +43,7 @@ use disruptor_engine::Sequence;
 pub(crate) use compare::{Comparison, Verdict};
 pub(crate) use service::export_groups;
 
-use crate::pipelines::Pipelines;
+use crate::pipelines::{Pipelines, Refusal};
 use crate::settings::ClusterSettings;
 use crate::status::{closed_status, mark_unavailable};
 use elsewhere::{Elsewhere, Report};
@@ -87,7 +87,7 @@ impl Cluster {
     /// Returns why the cluster's pipelines can't be read or replicated now.
     pub(crate) fn problem(&self) -> Option<String> {
         match self.replicas.ensure_running() {
-            Err(refusal) if self.replicas.is_leaving() => Some(one_line(&refusal.problems())),
+            Err(refusal) if self.replicas.is_leaving() => Some(refusal.line()),
             _ => self.list.problem(),
         }
     }
@@ -120,7 +120,8 @@ impl Cluster {
         self.replicas.names().into_iter().map(report).collect()
     }
 
-    /// Returns the status of the pipelines that only other servers have, unless their holders don't report it.
+    /// Returns the status of the pipelines that only other servers have, unless their holders don't report
+    /// it.
     pub(crate) fn statuses_elsewhere(&self) -> BTreeMap<String, Option<PipelineStatus>> {
         let mut by_holder = BTreeMap::<_, Vec<_>>::new();
         for name in self.elsewhere.names() {
@@ -181,4 +182,11 @@ fn one_line(problems: &[Problem]) -> String {
         None => problem.text.clone(),
     };
     problems.iter().map(text).collect::<Vec<_>>().join("; ")
+}
+
+impl Refusal {
+    /// Returns the problems and their advice as one line, for a log or a peer.
+    fn line(self) -> String {
+        one_line(&self.problems())
+    }
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use disruptor_engine::Sequence;
 
+use super::Cluster;
 use super::requests::Request;
-use super::{Cluster, one_line};
 use crate::inlet::InletError;
 use crate::pipeline::{Delivery, Relay};
 
@@ -51,11 +51,7 @@ impl Relay for Weak<Cluster> {
     }
 
     fn confirm_definition(&self, pipeline: &str) -> Result<(), String> {
-        self.upgrade()
-            .ok_or(STOPPING)?
-            .list
-            .confirm_definition(pipeline)
-            .map_err(|it| one_line(&it.problems()))
+        self.upgrade().ok_or(STOPPING)?.list.confirm_definition(pipeline).map_err(|it| it.line())
     }
 
     fn is_elsewhere(&self, pipeline: &str) -> bool {

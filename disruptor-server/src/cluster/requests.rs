@@ -11,7 +11,7 @@ use disruptor_engine::Sequence;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, Raft, one_line};
+use super::{Cluster, Raft};
 use crate::pipeline::Delivery;
 use crate::pipelines::Refusal;
 
@@ -108,7 +108,7 @@ impl Request<'_> {
 impl Cluster {
     /// Returns the encoded response, or `None` if there is none to give.
     pub(super) fn respond(&self, request: &[u8]) -> Option<Vec<u8>> {
-        let outcome = |result: Result<(), Refusal>| encode(&result.map_err(|it| one_line(&it.problems())));
+        let outcome = |result: Result<(), Refusal>| encode(&result.map_err(|it| it.line()));
         let services = self.pipelines.services();
         Some(match postcard::from_bytes(request).ok()? {
             Request::Publish(pipeline, events) => encode(&self.publish_relayed(pipeline, &events)),
@@ -140,7 +140,7 @@ impl Cluster {
             Request::PlanRecovery(lost) => {
                 encode(&self.raft.plan_recovery(Some(&lost)).map_err(|it| it.to_string()))
             }
-            Request::Recover(lost) => encode(&self.recover_own(&lost).map_err(|it| one_line(&it.problems()))),
+            Request::Recover(lost) => encode(&self.recover_own(&lost).map_err(|it| it.line())),
             Request::Clock => encode(&SystemTime::now()),
         })
     }

@@ -14,9 +14,7 @@ use disruptor_engine::files;
 
 use super::record::{DELETED, Record};
 use super::service::Keeper;
-use super::{
-    Cluster, Elsewhere, INTERVAL, Leaders, ListClient, Outputs, Raft, Replicas, Warnings, one_line, relay,
-};
+use super::{Cluster, Elsewhere, INTERVAL, Leaders, ListClient, Outputs, Raft, Replicas, Warnings, relay};
 use crate::pipeline::BoxError;
 use crate::pipelines::{Pipelines, is_replica};
 use crate::settings::ClusterSettings;
@@ -83,7 +81,7 @@ impl Cluster {
         });
         let data = pipelines.directory();
         for (name, record) in records.iter().filter(|(name, _)| !data.join(name).join(DELETED).exists()) {
-            replicas.run(name, &record.listing).map_err(|refusal| failed(one_line(&refusal.problems())))?;
+            replicas.run(name, &record.listing).map_err(|refusal| failed(refusal.line()))?;
         }
         drop(one_at_a_time);
         cluster.start_threads()?;

@@ -75,28 +75,19 @@ impl SettingList<'_> {
                     self.add_all(&format!("{name}.{key}"), &format!("{pointer}/{escaped}"), inner, listed);
                 }
             }
-            _ => self.add_one(name, pointer, value, listed),
+            _ => {
+                let is_written = self.document.value().pointer(pointer).is_some();
+                let has_listed_default = listed == Listed::WithDefaults && !value.is_null();
+                if is_written || has_listed_default {
+                    let located = is_written.then(|| self.document.locate(Problem::default().at(pointer)));
+                    let place = located.and_then(|it| Some(format!("{}:{}", it.file?, it.line?)));
+                    let mut value = value.clone();
+                    disruptor_api::mask_urls(&mut value);
+                    self.settings.push(ConfigSetting { name: name.to_owned(), value, place });
+                }
+            }
         }
     }
-
-    /// Adds a setting if the file sets it, or if it has a default and defaults are listed.
-    fn add_one(&mut self, name: &str, pointer: &str, value: &Value, listed: Listed) {
-        let is_written = self.document.value().pointer(pointer).is_some();
-        let has_listed_default = listed == Listed::WithDefaults && !value.is_null();
-        if is_written || has_listed_default {
-            let place = if is_written { place_of(self.document, pointer) } else { None };
-            let mut value = value.clone();
-            disruptor_api::mask_urls(&mut value);
-            self.settings.push(ConfigSetting { name: name.to_owned(), value, place });
-        }
-    }
-}
-
-/// Returns where the file has the value at a JSON pointer, as `FILE:LINE`.
-fn place_of(document: &Document, pointer: &str) -> Option<String> {
-    // `Document` can find the line only for a `Problem`, so make an empty problem at the pointer.
-    let located = document.locate(Problem::default().at(pointer));
-    Some(format!("{}:{}", located.file?, located.line?))
 }
 
 /// Returns the `server` table with its defaults, and without its secrets.
@@ -119,13 +110,8 @@ fn shown_defaults(written: &Value) -> Value {
         "size": 8192, "producers": "multi", "wait_strategy": "blocking", "retention": "all",
         "max_event": "1 MiB",
     });
-    add_keys(&mut defaults, &written["defaults"]);
-    defaults
-}
-
-/// Copies the keys of `more` to a table. They replace those that the table has.
-fn add_keys(table: &mut Value, more: &Value) {
-    for (key, value) in more.as_object().into_iter().flatten() {
-        table[key] = value.clone();
+    for (key, value) in written["defaults"].as_object().into_iter().flatten() {
+        defaults[key] = value.clone();
     }
+    defaults
 }

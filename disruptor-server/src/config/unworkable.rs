@@ -49,7 +49,9 @@ impl Config {
                 problems.push(Problem::new(text).help("give each its own port").at(&listener.pointer));
             }
         }
-        if self.mixes_ip_versions() {
+        let peers = self.server.cluster.iter().flat_map(|it| &it.peers).flat_map(|it| it.values());
+        let addresses: Vec<SocketAddr> = peers.filter_map(|address| address.parse().ok()).collect();
+        if addresses.iter().any(SocketAddr::is_ipv4) && addresses.iter().any(SocketAddr::is_ipv6) {
             let problem = Problem::new("`peers` mixes IPv4 and IPv6, but gossip uses only one of them");
             problems.push(problem.help("give all servers addresses of one kind").at("/server/cluster/peers"));
         }
@@ -62,13 +64,6 @@ impl Config {
             problems.push(problem.help("leave the limit out, or raise it").at("/server/limits"));
         }
         problems
-    }
-
-    /// Whether `peers` has both IPv4 and IPv6 addresses. Host names don't count.
-    fn mixes_ip_versions(&self) -> bool {
-        let Some(peers) = self.server.cluster.as_ref().and_then(|it| it.peers.as_ref()) else { return false };
-        let addresses: Vec<SocketAddr> = peers.values().filter_map(|address| address.parse().ok()).collect();
-        addresses.iter().any(SocketAddr::is_ipv4) && addresses.iter().any(SocketAddr::is_ipv6)
     }
 
     /// Returns the TCP listeners of the API, the cluster and the inputs. Omits those with a host name or port

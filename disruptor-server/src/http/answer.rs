@@ -38,7 +38,7 @@ where
     B: Into<Body>,
     F: Future<Output = Routed>,
 {
-    let line_to_log = if app.logs_requests() {
+    let line_to_log = if app.logs_requests {
         Some(format!("{} {}", request.method(), request.uri().path().escape_debug()))
     } else {
         None

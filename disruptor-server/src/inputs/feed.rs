@@ -105,9 +105,13 @@ impl Progress {
 
     /// Shows the input as waiting, because of an error that blocks it until it is fixed.
     pub(super) fn show_waiting(&self, error: String) {
+        self.show(InputState::Waiting, Some(error));
+    }
+
+    fn show(&self, state: InputState, last_error: Option<String>) {
         let mut shown = self.shown();
-        shown.state = InputState::Waiting;
-        shown.last_error = Some(error);
+        shown.state = state;
+        shown.last_error = last_error;
     }
 
     pub(super) fn show_running(&self) {
@@ -116,15 +120,11 @@ impl Progress {
 
     /// Shows the input as running, and forgets why it had to wait for its start.
     pub(super) fn show_new_start(&self) {
-        let mut shown = self.shown();
-        shown.state = InputState::Running;
-        shown.last_error = None;
+        self.show(InputState::Running, None);
     }
 
     pub(super) fn show_failed(&self, error: String) {
-        let mut shown = self.shown();
-        shown.state = InputState::Failed;
-        shown.last_error = Some(error);
+        self.show(InputState::Failed, Some(error));
     }
 
     /// Shows that the input has ended without an error. Its thread may still run until `finish`.
@@ -232,10 +232,7 @@ impl Feed {
     ) -> Result<Vec<Outcome>, Stop> {
         let mut outcomes = Vec::new();
         for batch in events.parts(self.max_batch_events) {
-            let event_ids = match ids {
-                Some(ids) => ids.of_next(batch.len()),
-                None => Vec::new(),
-            };
+            let event_ids = ids.map(|ids| ids.of_next(batch.len())).unwrap_or_default();
             match self.send(batch, &event_ids)? {
                 // One bad event makes the pipeline refuse the whole batch. Send the events one by one to find
                 // it.
@@ -300,8 +297,7 @@ impl Feed {
                 Err(error) if error.is_lasting() => return Ok(Outcome::Refused(error.to_string())),
                 Err(error) => {
                     self.progress.show_waiting(error.to_string());
-                    let should_stop = self.progress.sleep(RETRY_INTERVAL);
-                    if should_stop {
+                    if self.progress.sleep(RETRY_INTERVAL) {
                         return Err(Stop::Asked);
                     }
                     self.progress.show_running();

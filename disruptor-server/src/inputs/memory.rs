@@ -62,8 +62,7 @@ impl Buffers {
     pub(super) fn resize(&mut self, bytes: usize) {
         INPUT.with_borrow(|Input { account, progress }| {
             let reservation = self.0.get_or_insert_with(|| account.empty(Use::Inputs));
-            let is_reserved = wait(reservation, bytes, FILE_TIMEOUT, progress);
-            if !is_reserved {
+            if !wait(reservation, bytes, FILE_TIMEOUT, progress) {
                 // The wait has timed out, or the input must stop. Exceed the budget, so that it can go on.
                 reservation.resize(bytes);
             }

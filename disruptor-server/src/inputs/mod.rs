@@ -111,8 +111,7 @@ fn run_to_end(run: impl FnOnce(), progress: &Progress) {
 fn await_confirmation(mut lease: Lease, progress: &Progress) -> bool {
     while let Err(reason) = lease.check_definition() {
         progress.show_waiting(reason);
-        let is_stopped = progress.sleep(CONFIRMATION_INTERVAL);
-        if is_stopped {
+        if progress.sleep(CONFIRMATION_INTERVAL) {
             return false;
         }
     }

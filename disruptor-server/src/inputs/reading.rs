@@ -168,8 +168,7 @@ impl Reading {
             let count = match outcome {
                 Outcome::Published { events, .. } => events,
                 Outcome::Refused(reason) => {
-                    let number_from_one = self.processed_events + 1;
-                    self.skip_or_stop(format!("event {number_from_one}: {reason}"), feed)?;
+                    self.skip_or_stop(format!("event {}: {reason}", self.processed_events + 1), feed)?;
                     1
                 }
             };

@@ -49,10 +49,7 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 impl Kind for TcpInput {
     fn check(&self, sources: &Sources) -> Vec<Problem> {
-        let mut problems = Vec::new();
-        if let Err(problem) = address(self, sources) {
-            problems.push(problem);
-        }
+        let mut problems = Vec::from_iter(address(self, sources).err());
         if !(1..=10_000).contains(&self.connections) {
             let text = format!("an input can't have {} connections", self.connections);
             problems.push(Problem::new(text).at("/connections").help("choose 1 to 10000"));
@@ -107,19 +104,20 @@ fn run(input: &TcpInput, address: Result<SocketAddr, Problem>, feed: &Feed, acco
     // Each connection holds a clone of this `Arc`, so its reference count gives the number of connections.
     let connections = Arc::new(());
     while !progress.is_stopped() {
-        if !poll_for_client(&listener) {
+        // Wait only briefly for a client, so that a stop is noticed.
+        let timeout = Timespec::try_from(POLL_INTERVAL).ok();
+        if !poll(&mut [PollFd::new(&listener, PollFlags::IN)], timeout.as_ref()).is_ok_and(|ready| ready > 0)
+        {
             continue;
         }
-        let (stream, peer) = match listener.accept() {
-            Ok(connected) => connected,
+        match listener.accept() {
+            Ok((stream, peer)) => admit(stream, peer.ip(), input, feed, account, &connections),
             Err(error) => {
                 // The error may be temporary, such as too many open files, so wait and try again.
                 progress.warn(format!("cannot accept a connection: {error}"));
                 progress.sleep(POLL_INTERVAL);
-                continue;
             }
-        };
-        admit(stream, peer.ip(), input, feed, account, &connections);
+        }
     }
     progress.show_ended();
 }
@@ -132,14 +130,12 @@ fn bind(input: &TcpInput, address: &Result<SocketAddr, Problem>, progress: &Prog
             Ok(address) => TcpListener::bind(address).map_err(|error| error.to_string()),
             Err(problem) => Err(problem.text.clone()),
         };
-        let error = match bound {
+        match bound {
             Ok(listener) => return Some(listener),
-            Err(error) => error,
-        };
-        progress.show_waiting(format!("cannot listen on {}: {error}; choose another address", input.bind));
-        let retry_delay = 5 * POLL_INTERVAL;
-        let should_stop = progress.sleep(retry_delay);
-        if should_stop {
+            Err(error) => progress
+                .show_waiting(format!("cannot listen on {}: {error}; choose another address", input.bind)),
+        }
+        if progress.sleep(5 * POLL_INTERVAL) {
             return None;
         }
     }
@@ -188,13 +184,6 @@ fn admit(
     if let Err(error) = spawned {
         progress.warn(format!("cannot start a thread for a connection: {error}"));
     }
-}
-
-/// Whether a client is waiting to be accepted. Waits up to `POLL_INTERVAL` for one, so that the caller can
-/// check in between whether the input should stop.
-fn poll_for_client(listener: &TcpListener) -> bool {
-    poll(&mut [PollFd::new(listener, PollFlags::IN)], Timespec::try_from(POLL_INTERVAL).ok().as_ref())
-        .is_ok_and(|ready| ready > 0)
 }
 
 /// Closes a connection. If the input sends responses, the client is first told why.
@@ -248,7 +237,10 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
     let client = stream.peer_addr().map_or_else(|_| "a client".to_owned(), |address| address.to_string());
     let lost = |error: io::Error| format!("{client}: the connection was interrupted: {error}");
     set_socket_options(&stream).map_err(lost)?;
-    let (mut decoder, mut is_first_read) = (new_decoder(input), true);
+    let mut options = reading::options(Some(input.form), &input.csv, "");
+    options.max_event_bytes = MAX_EVENT_BYTES;
+    let mut decoder = Decoder::new(options);
+    let mut is_first_read = true;
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut long_line = LongLine { reservation: account.empty(Use::Inputs), since: Instant::now() };
     while !feed.progress.is_stopped() {
@@ -281,12 +273,6 @@ fn serve(mut stream: TcpStream, input: &TcpInput, mut feed: Feed, account: &Acco
         }
     }
     Ok(())
-}
-
-fn new_decoder(input: &TcpInput) -> Decoder {
-    let mut options = reading::options(Some(input.form), &input.csv, "");
-    options.max_event_bytes = MAX_EVENT_BYTES;
-    Decoder::new(options)
 }
 
 /// Publishes the decoder's complete events. It skips an invalid or rejected event, unless the rest of

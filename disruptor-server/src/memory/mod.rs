@@ -41,10 +41,7 @@ pub(crate) fn limit(setting: Option<ByteSize>) -> ByteSize {
     if let Some(configured) = setting {
         return configured;
     }
-    let bytes = match system::available_bytes() {
-        Some(available) => available / 2,
-        None => FALLBACK_LIMIT_BYTES,
-    };
+    let bytes = system::available_bytes().map_or(FALLBACK_LIMIT_BYTES, |available| available / 2);
     let whole_mib = bytes.max(MIN_LIMIT_BYTES) / MIB;
     ByteSize(whole_mib * MIB)
 }
@@ -80,20 +77,13 @@ pub(crate) fn fit_into_budget(
         return Err(Problem::new(text).at("/size").help(help).code(Code::InvalidValue));
     }
     // An existing pipeline's events must stay available, so shrink its queue instead of failing.
-    let slots = largest_queue_within(&options, share);
+    let fits = |slots: &usize| options.clone().ring(*slots).running_bytes() <= share;
+    let slots = (0..usize::BITS).rev().map(|bits| 1 << bits).find(fits).unwrap_or(1);
     log(format_args!(
         "warning: the pipeline `{name}` runs with a queue of {slots} slots, because its `size` needs \
          {needed_mib} MiB and the memory budget allows {share_mib} MiB; {help}"
     ));
     Ok(options.ring(slots).memory(account))
-}
-
-/// Returns the largest number of slots, a power of two, with which a stream needs at most `max_bytes`.
-/// Returns 1 if no queue is small enough.
-fn largest_queue_within(options: &Options, max_bytes: usize) -> usize {
-    let fits = |slots: &usize| options.clone().ring(*slots).running_bytes() <= max_bytes;
-    let powers_of_two = (0..usize::BITS).map(|bits| 1_usize << bits);
-    powers_of_two.rev().find(fits).unwrap_or(1)
 }
 
 /// Returns how much of the budget is in use.
@@ -119,8 +109,7 @@ pub(crate) async fn return_unused(budget: Budget) {
         // The load has dropped if the last interval's peak of reserved memory is lower than the highest peak
         // since the last trim, by at least a quarter and at least `MIN_TRIM_BYTES`.
         let min_drop = MIN_TRIM_BYTES.max(peak_since_trim / 4);
-        let has_load_dropped = peak_since_trim - recent_peak >= min_drop;
-        if has_load_dropped {
+        if peak_since_trim - recent_peak >= min_drop {
             peak_since_trim = recent_peak;
             // If the task fails, the runtime is shutting down.
             let _ = tokio::task::spawn_blocking(allocator::trim).await;

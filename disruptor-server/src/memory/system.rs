@@ -26,8 +26,7 @@ pub(super) fn resident_bytes() -> Option<u64> {
 fn read_size_in_bytes(file: &str, key: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(key))?;
-    let number = value.split_whitespace().next()?;
-    let kib: u64 = number.parse().ok()?;
+    let kib: u64 = value.split_whitespace().next()?.parse().ok()?;
     Some(kib << 10)
 }
 
@@ -58,12 +57,7 @@ fn lowest_limit(mount: &Path, group: &str, files: &[&str]) -> Option<u64> {
     // directly in `mount`. So missing directories are skipped, and the last ancestor is `mount` itself.
     let directories = Path::new(group.trim_start_matches('/')).ancestors().map(|path| mount.join(path));
     let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
-    paths.filter_map(|path| read_limit(&path)).min()
-}
-
-/// Returns the number in a file, or `None` if the file can't be read, or says `max` for no limit.
-fn read_limit(path: &Path) -> Option<u64> {
-    fs::read_to_string(path).ok()?.trim().parse().ok()
+    paths.filter_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok()).min()
 }
 
 #[cfg(test)]

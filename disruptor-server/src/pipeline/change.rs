@@ -25,12 +25,10 @@ pub(crate) fn replace_definition(
 ) -> io::Result<()> {
     if let Some(before) = before
         && before != new
+        && !stage_names(before).is_subset(&stage_names(new))
     {
-        let keeps_all_stages = stage_names(before).is_subset(&stage_names(new));
-        if !keeps_all_stages {
-            // Store a copy of `before` first, so that the removed stages are known even after a crash.
-            keep_previous(directory, before)?;
-        }
+        // Store a copy of `before` first, so that the removed stages are known even after a crash.
+        keep_previous(directory, before)?;
     }
     write_definition(directory, new)
 }
@@ -46,7 +44,10 @@ pub(super) fn clean_up_removed_stages(
     new: &Definition,
     flow: &Flow,
 ) -> BTreeSet<String> {
-    let old_definitions = old_definitions(directory, before, new);
+    // If an earlier change was interrupted, there may be a stored copy of an even older definition.
+    let mut old_definitions: Vec<_> = read_previous(directory).into_iter().chain(before).collect();
+    old_definitions.dedup();
+    old_definitions.retain(|old| old != new);
     let old_stages = old_definitions.iter().flat_map(stage_names);
     let removed_stages = old_stages.filter(|name| flow.graph.stage_named(name).is_none()).collect();
     for old in &old_definitions {
@@ -64,15 +65,6 @@ pub(super) fn clean_up_removed_stages(
     // `replace_definition` may have stored a copy of the old definition, which only a retry would need.
     remove_previous(directory);
     removed_stages
-}
-
-/// Returns the definitions that `new` replaces, without duplicates. Besides `before`, there may be a stored
-/// copy of an even older definition, if an earlier change was interrupted.
-fn old_definitions(directory: &Path, before: Option<Definition>, new: &Definition) -> Vec<Definition> {
-    let mut definitions: Vec<_> = read_previous(directory).into_iter().chain(before).collect();
-    definitions.dedup();
-    definitions.retain(|old| old != new);
-    definitions
 }
 
 /// Returns the names of the definition's stages. The built-in stages `journal` and `replicate` are left out,
@@ -99,8 +91,7 @@ fn update_consumers(stream: &Stream, old: &Definition, new: &Definition, flow: &
         if !old_stages.contains(name) {
             continue;
         }
-        let is_gone = flow.graph.stage_named(name).is_none();
-        if is_gone {
+        if flow.graph.stage_named(name).is_none() {
             remove_stage(stream, pipeline, &consumer)?;
         } else if consumer.lag > 0 && may_input_change(name, old, new, flow) {
             let backlog = describe_backlog(&consumer);

@@ -67,19 +67,6 @@ pub(crate) fn run_examples(
 
 /// Publishes the example's events, waits for the stages, and returns how the results differ from the example.
 fn run(pipeline: &Pipeline, example: &Example) -> Result<Vec<Difference>, Problem> {
-    let receipts = publish_given(pipeline, example)?;
-    wait_for_stages(pipeline)?;
-    let mut differences = compare_passes(pipeline, example)?;
-    differences.extend(compare_refusals(pipeline, example, &receipts)?);
-    Ok(differences)
-}
-
-fn failed(error: impl Display) -> Problem {
-    Problem::new(format!("the example can't run: {error}"))
-}
-
-/// Publishes the example's events, and waits until they are committed.
-fn publish_given(pipeline: &Pipeline, example: &Example) -> Result<Vec<Receipt>, Problem> {
     let mut publisher = pipeline.stream().publisher();
     let mut receipts = Vec::new();
     for event in &example.given {
@@ -90,10 +77,7 @@ fn publish_given(pipeline: &Pipeline, example: &Example) -> Result<Vec<Receipt>,
     if let Some(last) = receipts.last() {
         last.wait().map_err(failed)?;
     }
-    Ok(receipts)
-}
 
-fn wait_for_stages(pipeline: &Pipeline) -> Result<(), Problem> {
     let begun = Instant::now();
     while let Some(stage) = pipeline.report().stages.iter().find(|stage| stage.lag > 0) {
         if begun.elapsed() > TIMEOUT {
@@ -102,7 +86,14 @@ fn wait_for_stages(pipeline: &Pipeline) -> Result<(), Problem> {
         }
         thread::sleep(POLL_INTERVAL);
     }
-    Ok(())
+
+    let mut differences = compare_passes(pipeline, example)?;
+    differences.extend(compare_refusals(pipeline, example, &receipts)?);
+    Ok(differences)
+}
+
+fn failed(error: impl Display) -> Problem {
+    Problem::new(format!("the example can't run: {error}"))
 }
 
 /// Finds the stages that pass on other events than the example expects.

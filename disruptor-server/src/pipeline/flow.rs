@@ -47,11 +47,18 @@ impl Flow {
             findings.iter().map(|finding| from_finding(finding, &Graph::new(), &text)).collect::<Vec<_>>()
         })?;
         let mut problems = name_problems(&graph, &text, definition, custom_stages);
-        let mut graph = with_journal(graph, &text, &mut problems);
-        if definition.is_replicated() {
-            add_replicate(&mut graph);
+        let mut graph = with_journal(&graph, &text, &mut problems);
+        if definition.is_replicated() && graph.stage_named(REPLICATE).is_none() {
+            let replicate = graph.add_stage(REPLICATE);
+            let journal = graph.stage_named(JOURNAL).expect("it was added");
+            graph.add_edge(journal, replicate);
         }
-        declare_maps_as_writers(&mut graph, filters_and_maps);
+        // A map replaces the event's data, so `check` must report two maps whose order the flow leaves open.
+        for stage in graph.stages() {
+            if filters_and_maps.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
+                graph.add_access(stage, Access::write(Target::Event));
+            }
+        }
         match check(&graph) {
             Ok(plan) if problems.is_empty() => Ok(Self { graph, plan }),
             Ok(_) => Err(problems),
@@ -83,10 +90,7 @@ impl Flow {
 
     /// Returns the stages that the stage `name` runs directly after: `a` for `b` in the flow `a -> b`.
     pub(super) fn after<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
-        let upstreams: &[StageId] = match self.graph.stage_named(name) {
-            Some(stage) => self.plan.upstreams(stage),
-            None => &[],
-        };
+        let upstreams = self.graph.stage_named(name).map_or(&[][..], |stage| self.plan.upstreams(stage));
         upstreams.iter().map(|stage| self.graph.name(*stage))
     }
 
@@ -119,12 +123,8 @@ fn flow_text(definition: &Definition) -> Result<String, Problem> {
 /// Returns the offset of the first mention of a stage in the flow, or 0 if the flow doesn't mention it.
 fn offset_of(text: &str, name: &str) -> usize {
     let chains = parse_chains(text).unwrap_or_default();
-    for mention in chains.iter().flat_map(|chain| chain.names()) {
-        if mention.value == name {
-            return mention.range.start;
-        }
-    }
-    0
+    let mut mentions = chains.iter().flat_map(|chain| chain.names());
+    mentions.find(|mention| mention.value == name).map_or(0, |mention| mention.range.start)
 }
 
 /// Finds the names in the flow that a server can't run, and then the defined stages that don't fit the flow.
@@ -150,7 +150,11 @@ fn name_problems(
             let known = defined.chain(custom_stages.names()).chain([JOURNAL]);
             let suggestion = closest(name, known);
             suggested.extend(suggestion);
-            problems.push(in_flow(unknown_stage(name, suggestion)));
+            let help = match suggestion {
+                Some(similar) => format!("write `{similar}`"),
+                None => format!("define it under `stages`, as in `{name}: {{filter: \".amount > 0\"}}`"),
+            };
+            problems.push(in_flow(Problem::new(format!("there is no stage `{name}`")).help(help)));
         }
     }
     problems.extend(defined_stage_problems(graph, definition, &suggested));
@@ -177,15 +181,6 @@ fn unsupported_stage(graph: &Graph, stage: StageId, definition: &Definition) -> 
         return Some(problem.help("add `consistency: quorum`, or remove the stage from the flow"));
     }
     None
-}
-
-/// Returns the problem that no stage has this name. `suggestion` is a similar name that exists.
-fn unknown_stage(name: &str, suggestion: Option<&str>) -> Problem {
-    let help = match suggestion {
-        Some(similar) => format!("write `{similar}`"),
-        None => format!("define it under `stages`, as in `{name}: {{filter: \".amount > 0\"}}`"),
-    };
-    Problem::new(format!("there is no stage `{name}`")).help(help)
 }
 
 /// Finds defined stages that have a built-in name, or are missing from the flow. A stage that was `suggested`
@@ -224,8 +219,7 @@ pub(crate) fn as_local(definition: &Definition) -> Definition {
         chains.push(format!("< {} -> {} >", graph.name(*from), graph.name(*to)));
     }
     for stage in graph.stages().filter(|stage| *stage != replicate) {
-        let has_edge = edges.iter().any(|(from, to)| *from == stage || *to == stage);
-        if !has_edge {
+        if !edges.iter().any(|(from, to)| *from == stage || *to == stage) {
             chains.push(format!("< {} >", graph.name(stage)));
         }
     }
@@ -250,26 +244,17 @@ fn edges_without(graph: &Graph, removed: StageId) -> Vec<(StageId, StageId)> {
     kept
 }
 
-/// Returns a stage that the journal waits for, if there is one.
-fn stage_before_journal(graph: &Graph) -> Option<StageId> {
-    let journal = graph.stage_named(JOURNAL)?;
-    graph.edges().find(|(_, _, to)| *to == journal).map(|(_, from, _)| from)
-}
-
 /// Makes the journal the first stage, even if the flow omits it. If the flow has a stage before the journal,
 /// this adds a problem, and returns the graph unchanged.
-fn with_journal(graph: Graph, text: &str, problems: &mut Vec<Problem>) -> Graph {
-    if let Some(before) = stage_before_journal(&graph) {
+fn with_journal(graph: &Graph, text: &str, problems: &mut Vec<Problem>) -> Graph {
+    if let Some(journal) = graph.stage_named(JOURNAL)
+        && let Some((_, before, _)) = graph.edges().find(|(_, _, to)| *to == journal)
+    {
         let message = format!("`{JOURNAL}` comes after `{}`", graph.name(before));
         let help = format!("put `{JOURNAL}` first: every event is on the disk before a stage gets it");
         problems.push(Problem::new(message).at("/flow").offset(offset_of(text, JOURNAL)).help(help));
-        return graph;
+        return graph.clone();
     }
-    copy_behind_journal(&graph)
-}
-
-/// Copies the stages and edges into a new graph that begins with the journal.
-fn copy_behind_journal(graph: &Graph) -> Graph {
     let mut copy = Graph::new();
     let journal = copy.add_stage(JOURNAL);
     // The later check of the graph rejects a stage that has no edge, unless `place` was called for it. The
@@ -287,31 +272,11 @@ fn copy_behind_journal(graph: &Graph) -> Graph {
     }
 
     for stage in graph.stages() {
-        let has_upstream = graph.edges().any(|(_, _, to)| to == stage);
-        if !has_upstream && copy_of(stage) != journal {
+        if !graph.edges().any(|(_, _, to)| to == stage) && copy_of(stage) != journal {
             copy.add_edge(journal, copy_of(stage));
         }
     }
     copy
-}
-
-/// Adds the stage `replicate` after the journal, unless the flow has it already.
-fn add_replicate(graph: &mut Graph) {
-    if graph.stage_named(REPLICATE).is_none() {
-        let replicate = graph.add_stage(REPLICATE);
-        let journal = graph.stage_named(JOURNAL).expect("it was added");
-        graph.add_edge(journal, replicate);
-    }
-}
-
-/// Declares that each map writes the event, because a map replaces the event's data. `check` then reports a
-/// conflict if the flow leaves the order of two maps open.
-fn declare_maps_as_writers(graph: &mut Graph, filters_and_maps: &BTreeMap<String, PureStage>) {
-    for stage in graph.stages() {
-        if filters_and_maps.get(graph.name(stage)).is_some_and(|stage| stage.is_map) {
-            graph.add_access(stage, Access::write(Target::Event));
-        }
-    }
 }
 
 /// Returns the stage at which to report an error about `concern`, a faulty part of the flow.
@@ -331,11 +296,7 @@ fn from_finding(finding: &Finding, graph: &Graph, text: &str) -> Problem {
     let stage_name = |concern: &Concern| stage_of(concern, graph).map(|stage| graph.name(stage));
     let offset = match finding.concerns.first() {
         Some(Concern::Text(range)) => range.start,
-        Some(concern) => match stage_name(concern) {
-            Some(name) => offset_of(text, name),
-            None => 0,
-        },
-        None => 0,
+        first => first.and_then(stage_name).map_or(0, |name| offset_of(text, name)),
     };
     let names: Vec<_> = finding.concerns.iter().filter_map(stage_name).collect();
     let help = match (finding.code, &names[..]) {

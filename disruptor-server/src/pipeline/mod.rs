@@ -46,7 +46,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use disruptor_api::{self as api, Topology};
+use disruptor_api::{self as api, Definition, Problem, Topology};
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::supervise::Status;
 pub use disruptor_engine::{BoxError, Event, Start};
@@ -95,7 +95,7 @@ pub(crate) const STREAM: &str = "stream";
 #[derive(Debug)]
 pub struct Pipeline {
     directory: PathBuf,
-    definition: api::Definition,
+    definition: Definition,
     stream: Stream,
     /// The number of events when the pipeline was opened.
     committed_at_opening: Sequence,
@@ -122,13 +122,9 @@ impl Pipeline {
     /// start, unless they were stopped through the API of a server.
     ///
     /// # Errors
-    /// Returns every [`api::Problem`] in the definition, or the problem that prevents the stream from
+    /// Returns every [`Problem`] in the definition, or the problem that prevents the stream from
     /// opening.
-    pub fn new(
-        directory: &Path,
-        definition: api::Definition,
-        kinds: &StageKinds,
-    ) -> Result<Self, Vec<api::Problem>> {
+    pub fn new(directory: &Path, definition: Definition, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
         Self::open_with(directory, definition, read_usable_definition(directory)?, kinds)
     }
 
@@ -136,7 +132,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// Fails for the same reasons as [`new`](Self::new), or if the directory contains no pipeline.
-    pub fn open(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<api::Problem>> {
+    pub fn open(directory: &Path, kinds: &StageKinds) -> Result<Self, Vec<Problem>> {
         Self::new(directory, read_definition(directory)?, kinds)
     }
 
@@ -144,10 +140,10 @@ impl Pipeline {
     /// does. `stored` is the definition that the caller has read from the directory, if there is one.
     pub(crate) fn open_with(
         directory: &Path,
-        definition: api::Definition,
-        stored: Option<api::Definition>,
+        definition: Definition,
+        stored: Option<Definition>,
         kinds: &StageKinds,
-    ) -> Result<Self, Vec<api::Problem>> {
+    ) -> Result<Self, Vec<Problem>> {
         let plan = Plan::build(&definition, kinds, stored.as_ref())?;
         let is_restoring = restore_mark::exists(directory).map_err(|problem| vec![problem])?;
         let options = plan.stream_options(&definition, kinds, stored.as_ref())?;
@@ -181,10 +177,10 @@ impl Pipeline {
     /// Creates a pipeline for a stream that is open already. Its stages don't start.
     pub(crate) fn with_stream(
         directory: &Path,
-        definition: api::Definition,
+        definition: Definition,
         kinds: &StageKinds,
         stream: Stream,
-    ) -> Result<Self, Vec<api::Problem>> {
+    ) -> Result<Self, Vec<Problem>> {
         let plan = Plan::build(&definition, kinds, Some(&definition))?;
         Self::assemble(directory, definition, plan, read_definition(directory).ok(), kinds, stream)
     }
@@ -193,15 +189,18 @@ impl Pipeline {
     /// the definition that is currently stored in the directory.
     fn assemble(
         directory: &Path,
-        definition: api::Definition,
+        definition: Definition,
         plan: Plan,
-        before: Option<api::Definition>,
+        before: Option<Definition>,
         kinds: &StageKinds,
         stream: Stream,
-    ) -> Result<Self, Vec<api::Problem>> {
+    ) -> Result<Self, Vec<Problem>> {
         // This value is only used in reports. So open the pipeline even if its oldest segment is unreadable.
         let first_at_opening = stream.first_sequence().unwrap_or(0);
-        store_definition(directory, before.as_ref(), &definition)?;
+        replace_definition(directory, before.as_ref(), &definition).map_err(|error| {
+            let context = format!("cannot write {}", directory.join(DEFINITION).display());
+            vec![problems::file_failed(&context, &error)]
+        })?;
         disruptor_engine::files::make_private(directory);
         // Crashes of the process under an earlier definition don't count for a new one.
         let crashes = kinds.stages.crashes.of(&definition.name);
@@ -209,7 +208,10 @@ impl Pipeline {
             crashes.forget();
         }
         let stages = Stages::new(directory, &definition, &plan, kinds, &stream);
-        let turns = turns_of(&definition);
+        let turns = match definition.producers.unwrap_or_default() {
+            api::Producers::Multi => Turns::default(),
+            api::Producers::Single => Turns::single(),
+        };
         let committed_at_opening = stream.committed();
         // Register a publishing handle with `neighbours`, so that the stages of other pipelines can publish
         // here. `add` fails if pipelines would publish to each other in a cycle.
@@ -227,7 +229,10 @@ impl Pipeline {
             Inputs::new(directory, inputs, definition.is_replicated(), kinds.sources.clone(), inlet, lease);
         // If a service owns this pipeline, `service.link` below gives that service the stream, and the hooks
         // that record the service's crashes.
-        let service = service_to_attach(directory, &definition, kinds);
+        // A copy of the pipeline under another name must not get the service.
+        let is_original = directory.file_name().is_some_and(|name| *name == *definition.name);
+        let service =
+            definition.service.as_ref().filter(|_| is_original).and_then(|it| kinds.services.get(it));
         let renew_lease = lease_for_effects(&kinds.stages.neighbours, &definition);
         let link = service.map(|it| it.link(&definition, stream.clone(), crashes.isolation(), renew_lease));
         Ok(Self {
@@ -261,9 +266,9 @@ impl Pipeline {
 
     /// Returns the stream options for a replica of a pipeline that the cluster has declared.
     pub(crate) fn stream_options(
-        definition: &api::Definition,
+        definition: &Definition,
         kinds: &StageKinds,
-    ) -> Result<Options, Vec<api::Problem>> {
+    ) -> Result<Options, Vec<Problem>> {
         Plan::build(definition, kinds, Some(definition))?.stream_options(definition, kinds, Some(definition))
     }
 
@@ -276,8 +281,8 @@ impl Pipeline {
     /// Checks a definition without creating anything.
     ///
     /// # Errors
-    /// Returns every [`api::Problem`] of the definition.
-    pub fn validate(definition: &api::Definition, kinds: &StageKinds) -> Result<(), Vec<api::Problem>> {
+    /// Returns every [`Problem`] of the definition.
+    pub fn validate(definition: &Definition, kinds: &StageKinds) -> Result<(), Vec<Problem>> {
         Plan::new(definition, kinds).map(drop)
     }
 
@@ -300,7 +305,7 @@ impl Pipeline {
 
     /// Returns the definition.
     #[must_use]
-    pub fn spec(&self) -> &api::Definition {
+    pub fn spec(&self) -> &Definition {
         &self.definition
     }
 
@@ -335,8 +340,7 @@ impl Pipeline {
             }
         };
         // A service's log also has internal entries, such as timer ticks, which the reader must skip.
-        let hides_service_entries = services::is_log(&self.definition);
-        Ok(reader.without_service_entries(hides_service_entries))
+        Ok(reader.without_service_entries(services::is_log(&self.definition)))
     }
 
     /// Returns a `View` of the filters and maps up to and including `stage`. The view is empty if `stage` is
@@ -424,7 +428,7 @@ impl Pipeline {
     }
 
     /// Returns a problem for each stage that the operator no longer allows.
-    pub(crate) fn forbidden_stages(&self) -> impl Iterator<Item = api::Problem> {
+    pub(crate) fn forbidden_stages(&self) -> impl Iterator<Item = Problem> {
         self.stages.forbidden()
     }
 
@@ -446,7 +450,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// Fails if the files can't be removed.
-    pub fn remove(&self) -> Result<(), api::Problem> {
+    pub fn remove(&self) -> Result<(), Problem> {
         self.close();
         remove_directory(&self.directory)
     }
@@ -457,40 +461,6 @@ impl Pipeline {
         self.stages.stop(Duration::ZERO);
         self.stream.clone().close();
     }
-}
-
-/// Writes the definition into the directory, in place of `before`.
-fn store_definition(
-    directory: &Path,
-    before: Option<&api::Definition>,
-    definition: &api::Definition,
-) -> Result<(), Vec<api::Problem>> {
-    replace_definition(directory, before, definition).map_err(|error| {
-        let context = format!("cannot write {}", directory.join(DEFINITION).display());
-        vec![problems::file_failed(&context, &error)]
-    })
-}
-
-/// Returns the `Turns` from which each publisher takes its permission to publish. They admit one publisher at
-/// a time if the definition says so, and otherwise any number.
-fn turns_of(definition: &api::Definition) -> Turns {
-    match definition.producers.unwrap_or_default() {
-        api::Producers::Multi => Turns::default(),
-        api::Producers::Single => Turns::single(),
-    }
-}
-
-/// Returns the service of this program that owns the pipeline in this directory, if there is one.
-fn service_to_attach<'k>(
-    directory: &Path,
-    definition: &api::Definition,
-    kinds: &'k StageKinds,
-) -> Option<&'k Arc<ServiceHost>> {
-    let service = definition.service.as_ref()?;
-    // Attach the service only if the directory has the pipeline's name. A copy under another name, such as a
-    // backup inside the data directory, must not become the service's log.
-    let is_original = directory.file_name().is_some_and(|name| *name == *definition.name);
-    if is_original { kinds.services.get(service) } else { None }
 }
 
 /// Tells the stages to stop, but doesn't wait for them, because a stage may be stuck.

@@ -128,8 +128,7 @@ fn example_problems(definition: &Definition, flow: &Flow) -> Vec<Problem> {
         let passes = example.passes.keys().map(|stage| (stage, "passes"));
         let refuses = example.refuses.keys().map(|stage| (stage, "rejects"));
         for (stage, key) in passes.chain(refuses) {
-            let exists = stage == JOURNAL || flow.names_without_journal().any(|name| name == stage);
-            if exists {
+            if stage == JOURNAL || flow.names_without_journal().any(|name| name == stage) {
                 continue;
             }
             let names: Vec<_> = flow.names_without_journal().map(|name| format!("`{name}`")).collect();

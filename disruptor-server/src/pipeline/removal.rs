@@ -26,18 +26,6 @@ const MAX_ATTEMPTS: usize = 16;
 /// directory is gone, but a power failure could bring it back.
 pub(crate) fn remove_directory(directory: &Path) -> Result<(), Problem> {
     // Rename before removing any file, so that a crash leaves either a whole pipeline or none.
-    let renamed = rename_as_deleted(directory)?;
-    let synced = files::sync_parent(directory);
-    // Remove the files even if the sync has failed. The disk may be full, and the removal frees space.
-    remove_files(renamed);
-    match synced {
-        Ok(()) => Ok(()),
-        Err(error) => handle_failed_sync(directory, &error),
-    }
-}
-
-/// Renames a pipeline's directory if it exists, and returns the new path.
-fn rename_as_deleted(directory: &Path) -> Result<PathBuf, Problem> {
     // The stream's consumers may still be running, and could recreate the directory. Make their writes fail.
     fence_off(&directory.join(STREAM));
     // Add a random number, because an earlier deletion of the same name may have left its directory behind.
@@ -49,7 +37,20 @@ fn rename_as_deleted(directory: &Path) -> Result<PathBuf, Problem> {
     if let Err(error) = witness::remove(directory).and_then(|()| rename()) {
         return Err(problems::file_failed(&format!("cannot remove {}", directory.display()), &error));
     }
-    Ok(renamed)
+
+    let synced = files::sync_parent(directory);
+    // Remove the files even if the sync has failed. The disk may be full, and the removal frees space.
+    remove_files(renamed);
+    let Err(error) = synced else { return Ok(()) };
+    let context = format!("a power failure could bring {} back", directory.display());
+    let problem = problems::file_failed(&context, &error);
+    if problem.cause == ProblemCause::DiskError {
+        return Err(problem.help("check the disk, and delete the pipeline again"));
+    }
+    // The sync may have failed for lack of a file descriptor. The deletion must succeed even then, because
+    // deleting a pipeline is how an operator frees descriptors.
+    log(format_args!("warning: {}", problem.text));
+    Ok(())
 }
 
 /// Removes a directory that overlayfs can't rename, because it comes from a lower layer. The definition goes
@@ -60,20 +61,6 @@ fn remove_in_place(directory: &Path) -> io::Result<()> {
     ignore_not_found(fs::remove_file(&definition))?;
     files::sync_parent(&definition)?;
     fs::remove_dir_all(directory)
-}
-
-/// Handles a failure to make the renaming durable. A disk error fails the deletion, and any other error is
-/// only logged.
-fn handle_failed_sync(directory: &Path, error: &io::Error) -> Result<(), Problem> {
-    let context = format!("a power failure could bring {} back", directory.display());
-    let problem = problems::file_failed(&context, error);
-    if problem.cause == ProblemCause::DiskError {
-        return Err(problem.help("check the disk, and delete the pipeline again"));
-    }
-    // The sync may have failed for lack of a file descriptor. The deletion must succeed even then, because
-    // deleting a pipeline is how an operator frees descriptors.
-    log(format_args!("warning: {}", problem.text));
-    Ok(())
 }
 
 /// Whether this is a name that [`remove_directory`] gives to a deleted pipeline: `NAME.NUMBER.deleted`.

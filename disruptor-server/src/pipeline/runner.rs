@@ -88,8 +88,7 @@ impl Runner {
             let mut job = state.job.take().expect("only this thread takes the job");
             // Unlock while the job runs, so that a wake-up can set `is_woken` again.
             drop(state);
-            let is_done = job(&waker).is_ready();
-            if is_done {
+            if job(&waker).is_ready() {
                 // The job isn't put back, so later wake-ups start no thread.
                 return;
             }

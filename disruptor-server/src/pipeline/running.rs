@@ -96,14 +96,6 @@ impl Stage {
         *run = self.spawn_or_report(stream);
     }
 
-    /// Starts the stage again if its last start has failed, and it wasn't told to stop since.
-    fn retry_start(&self, stream: &Stream) {
-        let mut run = lock(&self.last_run);
-        if run.awaits_retry() {
-            *run = self.spawn_or_report(stream);
-        }
-    }
-
     /// Starts a new run of the stage. If that fails, returns a stopped run that holds the error and is marked
     /// for a retry.
     fn spawn_or_report(&self, stream: &Stream) -> Run {
@@ -117,13 +109,16 @@ impl Stage {
         let consumer = stream.named(&self.name, Start::First)?;
         let stopper = consumer.stopper();
         let progress = Arc::new(Progress::new(&self.name));
-        let backlog_end = stream.committed();
-        let guard = self.crashes.guard(&self.name, backlog_end);
-        let recipe = self.recipe.clone();
-        let view = self.view.clone();
-        let lease = self.lease.clone();
-        let supervisor =
-            Worker::new_supervisor(self.lineage.clone(), recipe, view, lease, consumer, guard, &progress);
+        let guard = self.crashes.guard(&self.name, stream.committed());
+        let supervisor = Worker::new_supervisor(
+            self.lineage.clone(),
+            self.recipe.clone(),
+            self.view.clone(),
+            self.lease.clone(),
+            consumer,
+            guard,
+            &progress,
+        );
         let job = stage_job(supervisor, Arc::clone(&self.last_run));
         Runner::start(&self.name, Arc::clone(&progress), stream.idle_policy().cloned(), Box::new(job))?;
         Ok(Run { stopper: Some(stopper), progress, is_alive: true, has_failed_to_start: false })
@@ -141,23 +136,19 @@ fn stage_job(supervisor: Supervisor<Worker>, run: Arc<Mutex<Run>>) -> impl FnMut
             std::task::ready!(supervisor.run_until_idle(&mut parking, waker));
             // The supervisor was told to stop, or its stream has ended. But `Stage::start` may have withdrawn
             // the stop request since, and the loop must then continue. `start` holds this lock too, so it
-            // can't come between the check and `end_run`.
+            // can't come between the check and the end of the run.
             let mut run = lock(&run);
             let is_told_to_stop = run.stopper.as_ref().is_none_or(Stopper::is_stopped);
             if is_told_to_stop || supervisor.has_ended() {
-                end_run(&mut run, live_supervisor.take());
+                let supervisor = live_supervisor.take();
+                // The run must end even if a custom stage panics when it is dropped.
+                let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor)));
+                run.progress.set_state(AgentState::Stopped);
+                run.is_alive = false;
                 return Poll::Ready(());
             }
         }
     }
-}
-
-/// Drops the supervisor, which frees the stage's name for the next run, and marks the run as over.
-fn end_run(run: &mut Run, supervisor: Option<Supervisor<Worker>>) {
-    // The run must end even if a custom stage panics when it is dropped.
-    let _ = catch_unwind(AssertUnwindSafe(|| drop(supervisor)));
-    run.progress.set_state(AgentState::Stopped);
-    run.is_alive = false;
 }
 
 impl Stages {
@@ -224,7 +215,10 @@ impl Stages {
 
     pub(super) fn retry_starts(&self, stream: &Stream) {
         for stage in &self.stages {
-            stage.retry_start(stream);
+            let mut run = lock(&stage.last_run);
+            if run.awaits_retry() {
+                *run = stage.spawn_or_report(stream);
+            }
         }
     }
 

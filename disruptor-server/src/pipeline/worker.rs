@@ -221,12 +221,9 @@ impl Stage {
     /// told to stop.
     fn wait_to_reserve(&mut self, batch_bytes: usize, stopper: &Stopper) {
         self.release_memory();
-        loop {
-            let is_reserved = self.memory.resize_within(buffer_bytes(batch_bytes), STOP_CHECK_INTERVAL);
-            if is_reserved || stopper.is_stopped() {
-                return;
-            }
-        }
+        while !self.memory.resize_within(buffer_bytes(batch_bytes), STOP_CHECK_INTERVAL)
+            && !stopper.is_stopped()
+        {}
     }
 
     /// Frees the handler's buffers and their memory reservation. Small buffers have no reservation, and are
@@ -243,12 +240,9 @@ impl Stage {
     /// Releases the batch's memory after a failure, or if other stages are waiting for memory. Otherwise the
     /// stage keeps it for its next batch.
     fn release_after_batch(&mut self, has_failed: bool) {
-        if self.memory.bytes() == 0 {
-            return;
-        }
         // `make_room` may have reserved the memory for an event that it deferred to the next batch. This
         // batch is then empty, and the memory must stay reserved.
-        if self.batch_bytes == 0 {
+        if self.memory.bytes() == 0 || self.batch_bytes == 0 {
             return;
         }
         if has_failed || self.memory.account().is_contended(Use::Stages) {
@@ -337,16 +331,13 @@ impl Task for Worker {
             return self.guard.blame_crash_on(Activity::Save, || handler.save());
         }
         // If `guard` refuses because of earlier crashes, there is no snapshot.
-        let saved_or_refusal = self.guard.run_or_refuse(Activity::Save, &self.stopper, || Ok(handler.save()));
-        saved_or_refusal.unwrap_or(None)
+        self.guard.run_or_refuse(Activity::Save, &self.stopper, || Ok(handler.save())).unwrap_or(None)
     }
 
     fn load(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
         let handler = self.stage.handler.as_mut().expect(STARTED);
-        match self.guard.run_or_refuse(Activity::Load, &self.stopper, || Ok(handler.load(snapshot))) {
-            Ok(result_of_handler) => result_of_handler,
-            Err(refusal_of_guard) => Err(refusal_of_guard.reason().into()),
-        }
+        let loaded = self.guard.run_or_refuse(Activity::Load, &self.stopper, || Ok(handler.load(snapshot)));
+        loaded.unwrap_or_else(|refusal| Err(refusal.reason().into()))
     }
 
     fn begin(&mut self) -> Result<Plan, Failure> {
@@ -363,8 +354,7 @@ impl Task for Worker {
     }
 
     fn take(&mut self, event: Event<'_>, is_replay: bool) -> Result<Taken, Failure> {
-        let is_first_new_event = !is_replay && self.stage.batch.is_none();
-        if is_first_new_event {
+        if !is_replay && self.stage.batch.is_none() {
             // Only the leader's stages may cause effects, so check that this server still leads.
             self.lease.check()?;
         }

@@ -41,9 +41,8 @@ impl Allowance {
     /// Computes how many pipelines may be active under one OS limit, which is always at least one. A unit is
     /// what `limit` counts, such as a file.
     fn new(limit: Limit, max_units: usize, used_units: usize, units_per_pipeline: usize) -> Self {
-        let free_units = max_units.saturating_sub(used_units);
         // Active pipelines share three quarters of the free units.
-        let units_for_pipelines = free_units / 4 * 3;
+        let units_for_pipelines = max_units.saturating_sub(used_units) / 4 * 3;
         Self { limit, value: max_units, active: (units_for_pipelines / units_per_pipeline).max(1) }
     }
 }
@@ -162,11 +161,9 @@ fn raise_file_limit() {
         return;
     };
     for candidate in hard_limit.into_iter().chain(FALLBACK_FILE_LIMITS) {
-        if candidate <= soft_limit {
-            continue;
-        }
-        let raised = setrlimit(Resource::Nofile, Rlimit { current: Some(candidate), maximum: hard_limit });
-        if raised.is_ok() {
+        if candidate > soft_limit
+            && setrlimit(Resource::Nofile, Rlimit { current: Some(candidate), maximum: hard_limit }).is_ok()
+        {
             return;
         }
     }

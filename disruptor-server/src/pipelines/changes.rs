@@ -91,22 +91,17 @@ impl Pipelines {
         let kinds = self.kinds();
         Pipeline::validate(&definition, &kinds)?;
         let directory = self.directory.join(&definition.name);
-        self.check_name_is_not_replicated(&definition.name, &directory)?;
-        if let Some(stored) = self.open_after_failure(&definition.name, &directory)? {
+        let name = &definition.name;
+        // A replica that is opened as a local pipeline would accept events that the other replicas never get.
+        if is_replica(&directory) || self.cluster().is_some_and(|cluster| cluster.has_replica(name)) {
+            let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
+            return Err(Refusal::Conflict(problem.help("choose another name")));
+        }
+        if let Some(stored) = self.open_after_failure(name, &directory)? {
             return Ok(Created::existing(stored, &definition));
         }
         self.open_pipelines_for_cycle_check(&definition);
         Ok(Created::New(self.create_new(definition)?))
-    }
-
-    /// Fails if a replicated pipeline has this name or this directory. If a replica were opened as a local
-    /// pipeline, it would accept events that the other replicas never receive.
-    fn check_name_is_not_replicated(&self, name: &str, directory: &Path) -> Result {
-        if is_replica(directory) || self.cluster().is_some_and(|cluster| cluster.has_replica(name)) {
-            let problem = Problem::new(format!("there is a replicated pipeline `{name}`"));
-            return Err(Refusal::Conflict(problem.help("choose another name")));
-        }
-        Ok(())
     }
 
     /// Tries again to open a pipeline that exists in `directory`, but has failed to open. Returns `None` if
@@ -173,8 +168,7 @@ impl Pipelines {
         }
         let definition = read_result?;
         self.capacity.check_room_for_pipeline(&definition).map_err(|problem| vec![problem])?;
-        let stored_definition = Some(definition.clone());
-        Pipeline::open_with(&directory, definition, stored_definition, &self.kinds())
+        Pipeline::open_with(&directory, definition.clone(), Some(definition), &self.kinds())
     }
 
     /// Opens all pipelines if the definition publishes to any. Such a definition may create a cycle, and the
@@ -228,26 +222,12 @@ impl Pipelines {
         if original.is_some_and(|original| original.definition != old) {
             return Err(Refusal::Outdated);
         }
-        self.switch_definition(hosted, &old, &definition, limit)
-    }
-
-    /// Checks the `new` definition, closes a local pipeline, and opens it with that definition. If it can't
-    /// be opened, this goes back to the `old` one. The caller holds the change lock.
-    fn switch_definition(
-        &self,
-        hosted: Arc<Hosted>,
-        old: &Definition,
-        new: &Definition,
-        limit: Duration,
-    ) -> Result<Arc<Hosted>> {
-        Pipeline::validate(new, &self.kinds())?;
-        self.capacity.check_room_for_change(old, new).map_err(Refusal::NoRoom)?;
-        self.open_pipelines_for_cycle_check(new);
+        Pipeline::validate(&definition, &self.kinds())?;
+        self.capacity.check_room_for_change(&old, &definition).map_err(Refusal::NoRoom)?;
+        self.open_pipelines_for_cycle_check(&definition);
         self.close_local(hosted, limit)?;
-        self.reopen_local(new).map_err(|problems| {
-            // The result can be ignored: if this fails too, `reopen_local` records the problems as the
-            // pipeline's failure, where clients see them.
-            let _ = self.reopen_local(old);
+        self.reopen_local(&definition).map_err(|problems| {
+            let _ = self.reopen_local(&old);
             problems.into()
         })
     }
@@ -338,8 +318,7 @@ impl Pipelines {
         }
         // While the server starts, the pipeline may still be waiting to be opened.
         self.open_on_demand(name);
-        let removed = self.remove_from_open(name);
-        match removed {
+        match self.remove_from_open(name) {
             Some(hosted) => {
                 // Mark the deletion before the stream closes, so that its readers can tell why it has closed.
                 hosted.deletion.begin();

@@ -19,17 +19,35 @@ impl DirectoryLock {
         // This drops a trailing `/.`, with which the kernel refuses to create a directory.
         let directory = directory.components().as_path();
         match files::create_directories(directory) {
-            Ok(()) => {}
             // The path exists, but isn't a directory. A later step reports that: `fs::metadata` below for a
             // broken symlink, and the caller's first use of the directory for a plain file.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error),
+            created => created?,
         }
         let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(directory)?);
-        warn_if_root_writes_for(owner, directory);
+        if rustix::process::geteuid().is_root() && owner != 0 {
+            let path = directory.display();
+            log(format_args!(
+                "warning: {path} belongs to user {owner}, who can't use the files that root writes there; \
+             afterwards, run `chown -R {owner} {path}/`"
+            ));
+        }
         let file = File::open(directory)?;
-        lock_if_supported(&file)?;
-        remove_unpacking_directory(directory, &file);
+
+        // A file system without locks is no error.
+        if let Err(TryLockError::WouldBlock) = file.try_lock() {
+            let text = "another server is using it; stop that server, or choose another data directory";
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));
+        }
+        let restores = directory.join(UNPACKING_DIRECTORY);
+        if restores.exists() {
+            // A restore may have been interrupted after it moved its pipeline into `directory`, but before it
+            // synced `directory`. A power failure could then undo the move, and lose acknowledged events. So
+            // sync here. Ignore an error, because the pipelines report a failing disk when they are opened.
+            let _ = file.sync_all();
+            // If `restores` can't be removed, it only takes up space.
+            let _ = fs::remove_dir_all(restores);
+        }
         Ok(Self(file))
     }
 
@@ -44,43 +62,5 @@ impl DirectoryLock {
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
         self.release();
-    }
-}
-
-/// Logs a warning if this process runs as root, and the directory's `owner` is another user.
-fn warn_if_root_writes_for(owner: u32, directory: &Path) {
-    if rustix::process::geteuid().is_root() && owner != 0 {
-        let path = directory.display();
-        log(format_args!(
-            "warning: {path} belongs to user {owner}, who can't use the files that root writes there; \
-             afterwards, run `chown -R {owner} {path}/`"
-        ));
-    }
-}
-
-/// Locks an open directory. Fails only if another server holds the lock.
-fn lock_if_supported(directory: &File) -> io::Result<()> {
-    match directory.try_lock() {
-        Err(TryLockError::WouldBlock) => Err(io::Error::new(
-            io::ErrorKind::ResourceBusy,
-            "another server is using it; stop that server, or choose another data directory",
-        )),
-        // Continue without the lock if the file system can't lock a directory, as with NFS. Each journal is
-        // still protected by its own lock.
-        Ok(()) | Err(TryLockError::Error(_)) => Ok(()),
-    }
-}
-
-/// Removes the subdirectory in which backups are unpacked, with whatever interrupted restores have left in
-/// it. `directory` is the data directory, and `file` is its open handle.
-fn remove_unpacking_directory(directory: &Path, file: &File) {
-    let restores = directory.join(UNPACKING_DIRECTORY);
-    if restores.exists() {
-        // A restore may have been interrupted after it moved its pipeline into `directory`, but before it
-        // synced `directory`. A power failure could then undo the move, and lose acknowledged events. So sync
-        // here. Ignore an error, because the pipelines report a failing disk when they are opened.
-        let _ = file.sync_all();
-        // If `restores` can't be removed, it only takes up space.
-        let _ = fs::remove_dir_all(restores);
     }
 }

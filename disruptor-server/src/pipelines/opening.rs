@@ -12,7 +12,7 @@
 //! already run.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+
 use std::sync::mpsc::{self, Receiver, Sender, TryRecvError};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -52,41 +52,6 @@ struct State {
     claimed: BTreeSet<String>,
 }
 
-impl State {
-    /// Adds a pipeline from the configuration to `waiting`, unless a thread is opening it now. If `waiting`
-    /// already has a definition for that name, the earlier definition stays.
-    fn add_configured(&mut self, definition: &Definition) {
-        if self.claimed.contains(&definition.name) {
-            return;
-        }
-        // The entry is `None` if it is new, or if the pipeline was found in the data directory.
-        let configured = self.waiting.entry(definition.name.clone()).or_default();
-        if configured.is_none() {
-            *configured = Some(Box::new(definition.clone()));
-        }
-    }
-}
-
-/// What a pipeline's directory holds.
-enum Occupant {
-    Local,
-    Replica,
-    /// There is no definition, and no sign that a local pipeline has lost one.
-    Unknown,
-}
-
-impl Occupant {
-    /// Finds out whether `directory` holds a local pipeline, a replica, or neither.
-    fn of(directory: &Path) -> Self {
-        if Pipeline::exists(directory) {
-            return if is_replica(directory) { Self::Replica } else { Self::Local };
-        }
-        // A pipeline that has lost its definition counts as local, so that opening it reports the loss.
-        let has_lost_definition = check_definition_not_lost(directory).is_err();
-        if has_lost_definition && !is_replica(directory) { Self::Local } else { Self::Unknown }
-    }
-}
-
 /// The right to open a pipeline. Dropping it wakes the threads that wait for the pipeline.
 struct Claim<'a> {
     unopened: &'a Unopened,
@@ -110,11 +75,7 @@ impl Unopened {
         let mut state = lock(&self.state);
         let result = change(&mut state);
         let is_finished = state.waiting.is_empty() && state.claimed.is_empty();
-        self.is_finished.send_if_modified(|last_sent| {
-            let is_modified = *last_sent != is_finished;
-            *last_sent = is_finished;
-            is_modified
-        });
+        self.is_finished.send_if_modified(|sent| std::mem::replace(sent, is_finished) != is_finished);
         self.changed.notify_all();
         result
     }
@@ -126,10 +87,6 @@ impl Unopened {
 
     fn claim_if_waiting(&self, name: &str) -> Option<Claim<'_>> {
         self.claim(|waiting| waiting.remove_entry(name))
-    }
-
-    fn claim_first_waiting(&self) -> Option<Claim<'_>> {
-        self.claim(|waiting| waiting.pop_first())
     }
 
     /// Claims the right to open the pipeline that `take` removes from the waiting ones, if it removes one.
@@ -181,17 +138,20 @@ impl Pipelines {
     /// Keeps only the local pipelines in `waiting`, because the cluster opens replicas itself.
     pub(crate) fn leave_replicas_to_cluster(&self) {
         self.unopened.change(|state| {
-            state.waiting.retain(|name, _| match Occupant::of(&self.directory.join(name)) {
-                Occupant::Local => true,
-                Occupant::Replica => {
+            state.waiting.retain(|name, _| {
+                let directory = self.directory.join(name);
+                if !Pipeline::exists(&directory) {
+                    // The directory has no definition. That is no failure, because the cluster may still
+                    // create a replica in it.
+                    return check_definition_not_lost(&directory).is_err() && !is_replica(&directory);
+                }
+                let is_replica = is_replica(&directory);
+                if is_replica {
                     // The cluster starts after this call, and finds the replica among the recorded failures.
                     // It then replaces `needs_cluster`, which is only a placeholder.
                     self.record_failure(name, vec![needs_cluster()]);
-                    false
                 }
-                // The directory has no definition. That is no failure, because the cluster may still create a
-                // replica in it.
-                Occupant::Unknown => false,
+                !is_replica
             });
         });
     }
@@ -204,8 +164,9 @@ impl Pipelines {
         let missing: Vec<_> =
             configured.iter().filter(|it| !it.is_replicated() && !self.is_name_in_use(&it.name)).collect();
         self.unopened.change(|state| {
-            for definition in missing {
-                state.add_configured(definition);
+            for definition in missing.into_iter().filter(|it| !state.claimed.contains(&it.name)) {
+                let configured = state.waiting.entry(definition.name.clone()).or_default();
+                configured.get_or_insert_with(|| Box::new(definition.clone()));
             }
         });
     }
@@ -238,7 +199,7 @@ impl Pipelines {
 
     /// Opens the first pipeline that is waiting. Returns false if there is none.
     fn open_next(&self) -> bool {
-        let Some(claim) = self.unopened.claim_first_waiting() else { return false };
+        let Some(claim) = self.unopened.claim(BTreeMap::pop_first) else { return false };
         self.open_claimed(claim);
         true
     }
@@ -251,9 +212,7 @@ impl Pipelines {
             // The pipeline's stages already run, so their targets are needed now. Open those that are still
             // waiting, and then their targets in turn.
             for target in targets(hosted.pipeline.spec()).into_keys() {
-                if let Some(target_claim) = self.unopened.claim_if_waiting(&target) {
-                    claims.push(target_claim);
-                }
+                claims.extend(self.unopened.claim_if_waiting(&target));
             }
         }
     }
@@ -267,7 +226,15 @@ impl Pipelines {
         if !Pipeline::exists(&self.directory.join(name)) {
             // No definition is stored. If there once was one, report the loss. Either way, create the
             // pipeline if the configuration defines it.
-            self.report_if_definition_lost(name);
+            // Pipeline names have no dots. A directory with a dot in its name is a copy, or is being removed.
+            if let Err(problem) = check_definition_not_lost(&self.directory.join(name))
+                && !name.contains('.')
+            {
+                // Log it now. The configuration may create the pipeline again, which would clear the failure
+                // before the server logs its failures.
+                log(format_args!("pipeline `{name}`: {}", problem.text));
+                self.record_failure(name, vec![problem]);
+            }
             let configured = claim.configured.take()?;
             return self.create_configured(*configured);
         }
@@ -299,15 +266,13 @@ impl Pipelines {
         let directory = self.directory.join(name);
         // The cluster opens replicas itself. If the definition is unreadable, the pipeline might be a
         // replica, so leave it alone too.
-        if read_definition(&directory).is_err() || is_replica(&directory) {
-            return;
-        }
+        if read_definition(&directory).is_err()
+            || is_replica(&directory)
         // The pipeline may have been opened or deleted before the lock was taken.
-        if self.failure(name).is_none() {
-            return;
-        }
+            || self.failure(name).is_none()
         // The failed attempt may have left unsynced files. If they can't be synced, a later call tries again.
-        if sync_directory_entries(&directory).is_err() {
+            || sync_directory_entries(&directory).is_err()
+        {
             return;
         }
         match self.open_stored(name) {
@@ -317,24 +282,10 @@ impl Pipelines {
         }
     }
 
-    /// Logs and records a failure if the pipeline's directory once had a definition, and has lost it.
-    fn report_if_definition_lost(&self, name: &str) {
-        // Pipeline names have no dots. A directory with a dot in its name is a copy, or is being removed.
-        if let Err(problem) = check_definition_not_lost(&self.directory.join(name))
-            && !name.contains('.')
-        {
-            // Log it now. The configuration may create the pipeline again, which would clear the failure
-            // before the server logs its failures.
-            log(format_args!("pipeline `{name}`: {}", problem.text));
-            self.record_failure(name, vec![problem]);
-        }
-    }
-
     /// Creates a pipeline that is defined in the configuration. If this fails, the server's startup code
     /// retries and reports the error.
     fn create_configured(&self, definition: Definition) -> Option<Arc<Hosted>> {
-        let stored_owner = None;
-        let definition = self.services.assign_owner(definition, stored_owner).ok()?;
+        let definition = self.services.assign_owner(definition, None).ok()?;
         // The log determines the sequence at which a service's outputs start, so open it first.
         if let Some(log_name) = &definition.service
             && *log_name != definition.name
@@ -390,7 +341,8 @@ impl Opener {
     /// Opens the waiting pipelines on `THREADS` threads, including this one, until none is left or `stopped`
     /// says to stop.
     fn open_rest(pipelines: &Pipelines, stopped: &Mutex<Receiver<()>>) {
-        let work = || Self::open_until_stopped(pipelines, stopped);
+        let is_sender_alive = || lock(stopped).try_recv() == Err(TryRecvError::Empty);
+        let work = || while is_sender_alive() && pipelines.open_next() {};
         thread::scope(|scope| {
             for _ in 1..THREADS {
                 // If the OS can't create a thread, the other threads do that thread's work.
@@ -400,17 +352,6 @@ impl Opener {
         });
         // A request opens the pipeline that it needs by itself. Wait until those pipelines are done too.
         pipelines.unopened.wait_while(|claimed| !claimed.is_empty());
-    }
-
-    /// Opens one waiting pipeline after another, until none is left or the sender of `stopped` is dropped.
-    fn open_until_stopped(pipelines: &Pipelines, stopped: &Mutex<Receiver<()>>) {
-        let is_sender_alive = || lock(stopped).try_recv() == Err(TryRecvError::Empty);
-        while is_sender_alive() {
-            let was_any_waiting = pipelines.open_next();
-            if !was_any_waiting {
-                break;
-            }
-        }
     }
 }
 

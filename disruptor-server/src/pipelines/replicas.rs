@@ -80,17 +80,10 @@ impl Pipelines {
     /// the pipeline's id, which all replicas share. An error is also recorded as the pipeline's failure.
     pub(crate) fn host(&self, definition: &Definition, id: u64, stream: Stream) -> Result<(), Vec<Problem>> {
         let directory = self.directory.join(&definition.name);
-        let opened = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream);
-        match opened {
-            Ok(pipeline) => {
-                self.insert(&definition.name, pipeline, Some(Instance::Replicated(id)));
-                Ok(())
-            }
-            Err(problems) => {
-                self.record_failure(&definition.name, problems.clone());
-                Err(problems)
-            }
-        }
+        let pipeline = Pipeline::with_stream(&directory, definition.clone(), &self.kinds(), stream)
+            .inspect_err(|problems| self.record_failure(&definition.name, problems.clone()))?;
+        self.insert(&definition.name, pipeline, Some(Instance::Replicated(id)));
+        Ok(())
     }
 
     /// Takes a replicated pipeline away from clients, and stops its inputs and stages, so that the cluster

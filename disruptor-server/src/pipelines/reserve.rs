@@ -27,17 +27,12 @@ pub(crate) fn adjust_reserve(directory: &Path) {
     if is_nearly_full {
         let _ = fs::remove_file(path);
     } else if has_plenty_of_room {
-        create_reserve(&path, reserve_bytes);
-    }
-}
-
-/// Creates the reserve file with this size, unless it exists. If it can't be filled, it is removed again.
-fn create_reserve(path: &Path, bytes: u64) {
-    let Ok(mut file) = File::create_new(path) else { return };
-    // Random bytes take their space even on a file system that compresses.
-    let mut contents = vec![0; bytes as usize];
-    fastrand::fill(&mut contents);
-    if file.write_all(&contents).is_err() {
-        let _ = fs::remove_file(path);
+        let Ok(mut file) = File::create_new(&path) else { return };
+        // Random bytes take their space even on a file system that compresses.
+        let mut contents = vec![0; reserve_bytes as usize];
+        fastrand::fill(&mut contents);
+        if file.write_all(&contents).is_err() {
+            let _ = fs::remove_file(path);
+        }
     }
 }

@@ -63,13 +63,9 @@ fn parse_origins(note: &[u8]) -> impl Iterator<Item = Origin> {
 pub(crate) fn restored_note(instance: &str, backup_end: Sequence, earlier_note: &[u8]) -> String {
     let backed_up = Instance::parse(instance).map(|instance| Origin { instance, end: backup_end });
     let newest_first = backed_up.into_iter().chain(parse_origins(earlier_note));
-    let mut note = String::new();
-    for origin in newest_first.take(MAX_ORIGINS) {
-        // The backup has only the events before `backup_end`, so no later event is shared.
-        let end = origin.end.min(backup_end);
-        note.push_str(&format!("{} {end}\n", origin.instance));
-    }
-    note
+    // The backup has only the events before `backup_end`, so no later event is shared.
+    let line = |origin: Origin| format!("{} {}\n", origin.instance, origin.end.min(backup_end));
+    newest_first.take(MAX_ORIGINS).map(line).collect()
 }
 
 impl Hosted {
@@ -316,11 +312,7 @@ impl Pipelines {
     fn discard_restored(&self, name: &str, problems: Vec<Problem>) {
         let directory = self.directory.join(name);
         // Nothing is lost: no client has used the pipeline yet, and the backup still has all its data.
-        if remove_directory(&directory).is_ok() {
-            return;
-        }
-        let is_surely_gone = matches!(directory.try_exists(), Ok(false));
-        if !is_surely_gone {
+        if remove_directory(&directory).is_err() && !matches!(directory.try_exists(), Ok(false)) {
             // A repeated restore would skip the leftover pipeline, because it exists. So show the problems to
             // the operator.
             self.record_failure(name, problems);

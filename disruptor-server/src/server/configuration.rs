@@ -47,8 +47,7 @@ fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
     {
         problems.push(problem.at("/server/bind"));
     }
-    let address_or_default = address.map_or(ADDRESS, String::as_str);
-    problems.extend(config.find_unworkable(address_or_default));
+    problems.extend(config.find_unworkable(address.map_or(ADDRESS, String::as_str)));
     if let Err(error) = tls::acceptor(config.server.tls.as_ref()) {
         problems.push(Problem::new(error.to_string()).at("/server/tls"));
     }
@@ -58,8 +57,7 @@ fn check_server_settings(builder: &Builder, config: &Config) -> Vec<Problem> {
         problems.push(Problem::new(text).at("/server/cluster/ca_file"));
     }
     if let Some(cluster) = &config.server.cluster {
-        let found = cluster.check();
-        problems.extend(found.into_iter().map(|problem| problem.within("/server/cluster")));
+        problems.extend(cluster.check().into_iter().map(|problem| problem.within("/server/cluster")));
     }
     problems
 }
@@ -74,10 +72,24 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds)> {
         Some(path) => Config::open(path, &mut kinds)?,
         None => Config::default(),
     };
-    config = with_cluster_settings(config, builder)?;
-    add_access(&mut config, builder)?;
+    let has_peers = builder.cluster.as_ref().is_some_and(|it| it.peers.is_some());
+    let is_cluster_configured = has_peers || config.server.cluster.is_some();
+    if builder.is_node_given_without_cluster && !is_cluster_configured {
+        let problem = Problem::new("`--node` needs a cluster");
+        return Err(problem.help("add `--peers`, or `server.cluster.peers` in the configuration").into());
+    }
+    if let Some(from_builder) = builder.cluster.clone() {
+        // This `or` merges field by field.
+        config.server.cluster = Some(from_builder.or(config.server.cluster.unwrap_or_default()));
+    }
+    config.server.tokens.extend(builder.tokens.iter().cloned().map(Arc::new));
+    config.server.origins.extend(builder.origins.iter().cloned());
+    let problems = check_scopes(&config.server.tokens);
+    if !problems.is_empty() {
+        return Err(problems.into_iter().map(|it| it.within("/server/tokens")).collect::<Vec<_>>().into());
+    }
     if let Some(cluster) = &config.server.cluster {
-        config.server.check_cluster_secret(cluster).map_err(|problem| vec![problem])?;
+        config.server.check_cluster_secret(cluster)?;
     }
     add_pipelines(&mut config, builder, &kinds)?;
     let is_cluster = config.server.cluster.is_some();
@@ -85,37 +97,8 @@ pub(super) fn read_config(builder: &Builder) -> Result<(Config, StageKinds)> {
         Vec::from_iter(config.defined.iter().flat_map(|name| kinds.services.pipelines_of(name)));
     config.defined.extend(of_partitions);
     // Also add the two pipelines that each service needs: its log and its outputs.
-    kinds.services.add_pipelines(&mut config.pipelines, is_cluster).map_err(|problem| vec![problem])?;
+    kinds.services.add_pipelines(&mut config.pipelines, is_cluster)?;
     Ok((config, kinds))
-}
-
-/// Lets the builder's cluster settings override the file's. Fails if `--node` was given, but neither the
-/// builder nor the file configures a cluster.
-fn with_cluster_settings(mut config: Config, builder: &Builder) -> Result<Config> {
-    let has_peers = builder.cluster.as_ref().is_some_and(|it| it.peers.is_some());
-    let is_cluster_configured = has_peers || config.server.cluster.is_some();
-    if builder.is_node_given_without_cluster && !is_cluster_configured {
-        let problem = Problem::new("`--node` needs a cluster");
-        return Err(
-            vec![problem.help("add `--peers`, or `server.cluster.peers` in the configuration")].into()
-        );
-    }
-    if let Some(from_builder) = builder.cluster.clone() {
-        // This `or` merges field by field.
-        config.server.cluster = Some(from_builder.or(config.server.cluster.unwrap_or_default()));
-    }
-    Ok(config)
-}
-
-/// Adds the builder's tokens and origins, and checks the scopes of all tokens.
-fn add_access(config: &mut Config, builder: &Builder) -> Result {
-    config.server.tokens.extend(builder.tokens.iter().cloned().map(Arc::new));
-    config.server.origins.extend(builder.origins.iter().cloned());
-    let problems = check_scopes(&config.server.tokens);
-    if !problems.is_empty() {
-        return Err(problems.into_iter().map(|it| it.within("/server/tokens")).collect::<Vec<_>>().into());
-    }
-    Ok(())
 }
 
 /// Adds the builder's pipelines and streams. A stream becomes a pipeline without stages, unless a pipeline
@@ -166,14 +149,11 @@ pub(super) fn set_cores_and_wait_strategies(builder: &Builder, config: &Config) 
 /// would replay unrelated events as calls, or would miss its real log and start with an empty state.
 pub(super) fn check_service_directories(builder: &Builder) -> Result {
     for host in builder.kinds.services.all() {
-        host.check_partitions(|name| read_definition(&builder.data.join(name)).ok())
-            .map_err(|it| vec![it])?;
+        host.check_partitions(|name| read_definition(&builder.data.join(name)).ok())?;
         let service = &host.name;
-        let log_directory = builder.data.join(service);
-        let outputs_directory = builder.data.join(outputs_name(service));
-        for directory in [log_directory, outputs_directory] {
+        for directory in [builder.data.join(service), builder.data.join(outputs_name(service))] {
             if let Some(problem) = check_service_directory(&directory, service, &builder.data) {
-                return Err(vec![problem].into());
+                return Err(problem.into());
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::app::{App, Policy};
 use crate::builder::Builder;
 use crate::cluster::{Cluster, log_stays_local};
 use crate::config::Config;
-use crate::observe::{Embedded, MonitoringThreads, Observer};
+use crate::observe::{MonitoringThreads, Observer};
 use crate::pipeline::{Pipeline, StageKinds};
 use crate::pipelines::{Opener, Pipelines, Refusal};
 use crate::services::Services;
@@ -32,8 +32,8 @@ use crate::{Error, http, memory, tls};
 /// stages also have threads, and responses are delayed if all threads compete for the CPUs.
 const MAX_DEFAULT_THREADS: usize = 8;
 
-/// A busy thread runs this many tasks before it resumes those that have given way. tokio's default of 61 would
-/// end a batch of requests after about twenty.
+/// A busy thread runs this many tasks before it resumes those that have given way. tokio's default of 61
+/// would end a batch of requests after about twenty.
 const TASKS_PER_SOCKET_POLL: u32 = 255;
 
 /// How long the server waits for its services to recover before it serves requests. A short recovery
@@ -57,15 +57,25 @@ impl Server {
         let runtime = start_runtime(&config)?;
         let (listener, local) = listen(&runtime, &builder, &config)?;
         let acceptor = tls::acceptor(config.server.tls.as_ref())?;
-        let traces = match builder.traces.as_deref() {
-            Some(collector) => Traces::start(collector)?,
-            None => None,
-        };
+        let traces = builder.traces.as_deref().map(Traces::start).transpose()?.flatten();
 
-        let pipelines = open_data_directory(&builder, kinds)?;
+        for host in kinds.services.all() {
+            host.backend.expect_start();
+        }
+        let pipelines = Pipelines::open(&builder.data, kinds)
+            .map_err(|error| Error::Data { path: builder.data.clone(), error })?;
+        let pipelines = Arc::new(pipelines);
         let cluster = join_cluster(&config, &pipelines, local)?;
         let embedded = std::mem::take(&mut builder.embedded);
-        let observer = open_observer(&config, &pipelines, cluster.as_ref(), embedded);
+        let observer = Arc::new(Observer::open(Arc::clone(&pipelines), cluster.clone(), embedded));
+        observer.scrubs.configure(config.server.scrub);
+        if let Some(cluster) = &cluster {
+            // A strong reference would form a cycle, because the observer owns the cluster.
+            let observer = Arc::downgrade(&observer);
+            cluster.own_alerts.get_or_init(|| {
+                Box::new(move |thresholds| Some(observer.upgrade()?.evaluate(thresholds).alerts))
+            });
+        }
         let policy = Policy::new(&config, &builder.data);
         let app = Arc::new(App::new(pipelines, cluster, observer, policy, acceptor, builder.logs));
 
@@ -81,11 +91,16 @@ impl Server {
         // Once serving begins, a request may ask for a configured pipeline that isn't created yet. Queue the
         // definitions first, so that the request can create that pipeline itself.
         app.pipelines.queue_configured(&config.pipelines);
-        // Serving begins at `started.send` below, or after `max_start_delay` if the start takes longer.
-        let (started, connections) = serve_later(&runtime, listener, &app, max_start_delay(&builder));
+        // Serving begins at `started.send` below, or after `max_delay` if the start takes longer.
+        let max_delay =
+            if builder.services.is_empty() { MAX_START_DELAY } else { MAX_START_DELAY + RECOVERY_WAIT };
+        let (started, connections) = serve_later(&runtime, listener, &app, max_delay);
         let opener = open_and_create_pipelines(&app, config).inspect_err(abandon)?;
         builder.kinds.services.wait_for_recovery(RECOVERY_WAIT);
-        let monitoring = start_upkeep(&runtime, &app)?;
+        let monitoring = MonitoringThreads::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
+        runtime.spawn(http::groups::maintain(Arc::downgrade(&app.pipelines)));
+        runtime.spawn(memory::return_unused(app.memory.clone()));
+
         // The send fails if the delay has passed and serving has already begun.
         let _ = started.send(());
 
@@ -144,42 +159,17 @@ fn listen(runtime: &Runtime, builder: &Builder, config: &Config) -> Result<(TcpL
     Ok((listener, local))
 }
 
-/// Locks the data directory, and lists its pipelines without opening them.
-fn open_data_directory(builder: &Builder, kinds: StageKinds) -> Result<Arc<Pipelines>, Error> {
-    for host in kinds.services.all() {
-        // The service hasn't started yet. Make blocking requests wait for its start instead of failing.
-        host.backend.expect_start();
-    }
-    let pipelines = Pipelines::open(&builder.data, kinds)
-        .map_err(|error| Error::Data { path: builder.data.clone(), error })?;
-    Ok(Arc::new(pipelines))
-}
-
-/// Returns how long requests wait for the start to finish, at most.
-fn max_start_delay(builder: &Builder) -> Duration {
-    if builder.services.is_empty() { MAX_START_DELAY } else { MAX_START_DELAY + RECOVERY_WAIT }
-}
-
 /// Begins to open the stored pipelines, and creates the configured ones. If some pipelines are left to open,
 /// this returns the `Opener`, which opens them on background threads.
 fn open_and_create_pipelines(app: &Arc<App>, config: Config) -> Result<Option<Opener>, Error> {
     let app_for_opener = Arc::clone(app);
-    let when_done = move || log_failures(&app_for_opener);
-    let opener = Opener::start(&app.pipelines, when_done);
+    let opener = Opener::start(&app.pipelines, move || log_failures(&app_for_opener));
     create_pipelines(app, config)?;
-    // Without an opener, all pipelines have been tried already, and nothing calls `when_done`.
+    // Without an opener, all pipelines have been tried already, and nothing calls its closure.
     if opener.is_none() {
         log_failures(app);
     }
     Ok(opener)
-}
-
-/// Starts the background work: monitoring, the upkeep of consumer groups, and returning memory to the OS.
-fn start_upkeep(runtime: &Runtime, app: &App) -> Result<MonitoringThreads, Error> {
-    let monitoring = MonitoringThreads::start(Arc::clone(&app.observer)).map_err(Error::Start)?;
-    runtime.spawn(http::groups::maintain(Arc::downgrade(&app.pipelines)));
-    runtime.spawn(memory::return_unused(app.memory.clone()));
-    Ok(monitoring)
 }
 
 /// Spawns the task that serves requests. The task first waits up to `max_delay` for the returned sender to
@@ -214,29 +204,6 @@ fn join_cluster(
     let default_url = || settings.reachable_address(local);
     let url = with_scheme(&settings.url.clone().unwrap_or_else(default_url), scheme);
     Cluster::start(settings.clone(), &url, Arc::clone(pipelines)).map(Some)
-}
-
-/// Creates the observer, and lets the other servers of the cluster ask for its alerts.
-fn open_observer(
-    config: &Config,
-    pipelines: &Arc<Pipelines>,
-    cluster: Option<&Arc<Cluster>>,
-    embedded: Embedded,
-) -> Arc<Observer> {
-    let observer = Observer::open(Arc::clone(pipelines), cluster.cloned(), embedded);
-    observer.scrubs.configure(config.server.scrub);
-    let observer = Arc::new(observer);
-    if let Some(cluster) = cluster {
-        // The observer holds the cluster, so a strong reference would form a cycle.
-        let weak_observer = Arc::downgrade(&observer);
-        cluster.own_alerts.get_or_init(|| {
-            Box::new(move |thresholds| {
-                let observer = weak_observer.upgrade()?;
-                Some(observer.evaluate(thresholds).alerts)
-            })
-        });
-    }
-    observer
 }
 
 /// Decides for each configured pipeline without a `consistency` whether it is replicated.
@@ -297,9 +264,7 @@ pub(super) fn log_failures(app: &App) {
     for (name, problems) in app.pipelines.failures() {
         // A replica is listed as failed until the cluster has opened it. If its replication is already
         // running, that is no real failure.
-        let is_replicating =
-            app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.status(&name).is_some());
-        if is_replicating {
+        if app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.status(&name).is_some()) {
             continue;
         }
         for problem in problems {

@@ -76,25 +76,6 @@ fn problem_at(key: &str, text: String) -> Problem {
     Problem::new(text).at(format!("/{key}"))
 }
 
-/// Returns a problem unless `url` is an HTTP or HTTPS URL.
-fn url_problem(url: &str) -> Option<Problem> {
-    if url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
-        return None;
-    }
-    Some(problem_at("url", format!("`{}` isn't a URL such as http://10.0.0.1:8080", url.escape_debug())))
-}
-
-/// Returns a problem if `bootstrap_expect` is 0, or more than the number of `peers`.
-fn bootstrap_problem(settings: &ClusterSettings) -> Option<Problem> {
-    let peers = settings.peers.as_ref()?.len();
-    let expected = settings.bootstrap_expect?;
-    if (1..=peers).contains(&expected) {
-        return None;
-    }
-    let text = format!("`bootstrap_expect` is {expected}; choose 1 to {peers}, the number of `peers`");
-    Some(problem_at("bootstrap_expect", text))
-}
-
 impl ClusterSettings {
     /// Returns the address at which others reach this server, which listens at `local`. That is `local`
     /// itself, except that a wildcard such as 0.0.0.0 is replaced with this server's host in `peers`.
@@ -139,13 +120,22 @@ impl ClusterSettings {
         let mut problems = Vec::new();
         // Without a configured `url`, the server's default address stands in for the checks.
         let url = with_scheme(self.url.as_deref().unwrap_or(super::ADDRESS), "http");
-        problems.extend(url_problem(&url));
-        problems.extend(bootstrap_problem(self));
+        if !url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https"))) {
+            let text = format!("`{}` isn't a URL such as http://10.0.0.1:8080", url.escape_debug());
+            problems.push(problem_at("url", text));
+        }
+        if let Some(peers) = self.peers.as_ref().map(BTreeMap::len)
+            && let Some(expected) = self.bootstrap_expect
+            && !(1..=peers).contains(&expected)
+        {
+            let text =
+                format!("`bootstrap_expect` is {expected}; choose 1 to {peers}, the number of `peers`");
+            problems.push(problem_at("bootstrap_expect", text));
+        }
         let settings = self.with_placeholders();
         // Replication and gossip share settings. Ask gossip only if replication finds nothing, so that no
         // mistake is reported twice.
-        let refusal = settings.replication_problem(&url).or_else(|| settings.gossip_problem(&url));
-        problems.extend(refusal);
+        problems.extend(settings.replication_problem(&url).or_else(|| settings.gossip_problem(&url)));
         problems
     }
 
@@ -169,8 +159,7 @@ impl ClusterSettings {
 
     /// Returns the first problem for which gossip would refuse to start.
     fn gossip_problem(&self, url: &str) -> Option<Problem> {
-        let checked = self.for_gossip(url).and_then(|gossip| gossip.check());
-        let error = checked.err()?;
+        let error = self.for_gossip(url).and_then(|gossip| gossip.check()).err()?;
         let key = match error {
             membership::Error::Setting { setting, .. } => setting,
             // The other errors concern `secrets`: one is too short, or a non-loopback address has none. An

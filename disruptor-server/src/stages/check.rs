@@ -82,14 +82,8 @@ impl<'a> Check<'a> {
     /// Compiles the jq program `text`, as a map if `is_map` is set, and otherwise as a filter. If it is
     /// invalid, this reports its errors at `pointer`, and returns `None`.
     pub(super) fn compile_jq(&mut self, pointer: &str, text: &str, is_map: bool) -> Option<PureStage> {
-        match PureStage::compile(self.name, text, is_map) {
-            Ok(compiled) => Some(compiled),
-            Err(problems) => {
-                for problem in problems {
-                    self.problems.push(problem.at(pointer).code(Code::InvalidFilter));
-                }
-                None
-            }
-        }
+        let locate = |problem: Problem| problem.at(pointer).code(Code::InvalidFilter);
+        let compiled = PureStage::compile(self.name, text, is_map);
+        compiled.map_err(|problems| self.problems.extend(problems.into_iter().map(locate))).ok()
     }
 }

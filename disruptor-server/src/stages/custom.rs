@@ -168,10 +168,8 @@ impl<'a> Kind<'a> for Custom<'a> {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        let kind = self.0;
-        let makers_by_kind = &context.environment.custom.0;
-        // The indexing can't panic, because `check` has found `kind` in this map.
-        let make = Arc::clone(&makers_by_kind[kind]);
+        // The indexing can't panic, because `check` has found the kind in this map.
+        let make = Arc::clone(&context.environment.custom.0[self.0]);
         Recipe::new(move || Ok(Own(make())))
     }
 

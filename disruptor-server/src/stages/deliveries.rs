@@ -71,17 +71,8 @@ impl Deliveries {
         self.pending_bytes = 0;
     }
 
-    /// Adds an event for a pipeline.
-    pub(super) fn add(&mut self, target: &str, event: &Event<'_>) {
-        self.add_with_data(target, event, event.payload());
-    }
-
-    /// Adds an event that gets its data from [`replace_data`](Self::replace_data).
-    pub(super) fn add_without_data(&mut self, target: &str, event: &Event<'_>) {
-        self.add_with_data(target, event, &[]);
-    }
-
-    fn add_with_data(&mut self, target: &str, event: &Event<'_>, data: &[u8]) {
+    /// Adds an event for a pipeline, with `data` as its payload.
+    pub(super) fn add(&mut self, target: &str, event: &Event<'_>, data: &[u8]) {
         let delivery = Delivery::new(&self.source, event, data);
         self.pending_bytes += data.len();
         if !self.targets.contains_key(target) {
@@ -165,7 +156,9 @@ impl Deliveries {
             // deliveries.
             return self.has_unstored_deliveries();
         }
-        self.targets.values().any(|target| target.growth_since_first_unstored() > MAX_UNSTORED_EVENTS)
+        self.targets
+            .values()
+            .any(|it| it.first_unstored.is_some_and(|first| it.last_in_target - first > MAX_UNSTORED_EVENTS))
     }
 
     /// Whether any target has got events since the stage's position was stored.
@@ -185,12 +178,6 @@ impl Deliveries {
 }
 
 impl Target {
-    /// Returns how far the target's sequences have advanced, from the first delivery since the stage stored
-    /// its position to the latest delivery. Returns 0 if there was no such delivery.
-    fn growth_since_first_unstored(&self) -> Sequence {
-        self.first_unstored.map_or(0, |first| self.last_in_target - first)
-    }
-
     /// Publishes the waiting events to the target pipeline `name`, on this server or else through the
     /// target's leader. Returns the sequence that the target has given to the last event.
     fn publish(&mut self, name: &str, neighbours: &Neighbours) -> Result<Sequence, InletError> {
@@ -216,7 +203,12 @@ impl Target {
     fn send(&mut self, name: &str, neighbours: &Neighbours) -> Result<(), Failure> {
         match self.publish(name, neighbours) {
             Ok(last_in_target) => {
-                self.note_delivered(last_in_target);
+                let end_in_target = last_in_target + 1;
+                let first_in_target = end_in_target - self.waiting.len() as Sequence;
+                self.first_unstored.get_or_insert(first_in_target);
+                self.last_in_target = last_in_target;
+                self.last_delivered_in_source = self.last_waiting_in_source;
+                self.delivered_ids.extend(self.waiting.drain(..).map(|delivery| delivery.id));
                 Ok(())
             }
             Err(error) => {
@@ -229,16 +221,5 @@ impl Target {
                 Err(if error.is_lasting() { Failure::Event(reason) } else { Failure::Wait(reason) })
             }
         }
-    }
-
-    /// Records that all waiting events were delivered. `last_in_target` is the sequence that the target has
-    /// given to the last one.
-    fn note_delivered(&mut self, last_in_target: Sequence) {
-        let end_in_target = last_in_target + 1;
-        let first_in_target = end_in_target - self.waiting.len() as Sequence;
-        self.first_unstored.get_or_insert(first_in_target);
-        self.last_in_target = last_in_target;
-        self.last_delivered_in_source = self.last_waiting_in_source;
-        self.delivered_ids.extend(self.waiting.drain(..).map(|delivery| delivery.id));
     }
 }

@@ -29,8 +29,7 @@ impl<'a> Kind<'a> for Filter<'a> {
 
     fn check(&self, check: &mut Check<'_>) {
         // Errors are reported at a JSON pointer. The empty one stands for the stage's whole definition.
-        let error_pointer = "";
-        check.compiled = check.compile_jq(error_pointer, self.text, self.is_map);
+        check.compiled = check.compile_jq("", self.text, self.is_map);
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {

@@ -61,7 +61,7 @@ impl Lease {
         // output pipeline isn't replicated, but its stages move too: they run on the leader of the service's
         // log.
         let may_move = definition.is_replicated() || definition.service.is_some();
-        let pipeline = if may_move { Some(pipeline_to_lead(definition).to_owned()) } else { None };
+        let pipeline = may_move.then(|| pipeline_to_lead(definition).to_owned());
         Self {
             neighbours: Arc::clone(neighbours),
             pipeline,
@@ -103,8 +103,7 @@ impl Lease {
         let Some(pipeline) = &self.pipeline else { return Ok(()) };
         // `relay` is set only if this server is part of a cluster.
         let Some(cluster) = self.neighbours.relay.get() else { return Ok(()) };
-        let must_renew = self.valid_until.is_none_or(|until| Instant::now() >= until);
-        if must_renew {
+        if self.valid_until.is_none_or(|until| Instant::now() >= until) {
             let leads_until = cluster.confirm_lead(pipeline).map_err(Failure::Wait)?;
             // `None` means that the pipeline has no replica, so `confirm_lead` has checked only that this
             // server isn't stopping.

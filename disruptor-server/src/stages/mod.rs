@@ -224,44 +224,32 @@ pub(crate) fn check_scope(
 ) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (name, stage) in &definition.stages {
-        let is_unchanged = existing.is_some_and(|it| it.stages.get(name) == Some(stage));
-        if !is_unchanged {
-            check_scope_of_stage(name, stage, covers, &mut problems);
+        if existing.is_some_and(|it| it.stages.get(name) == Some(stage)) {
+            continue;
+        }
+        let kind = kind(stage);
+        let stage_pointer = format!("{}/{}", pointer("stages", name), kind.name());
+        if kind.uses_host() {
+            let text = format!(
+                "a scoped token can't add or change this `{}` stage, because it uses shared resources",
+                kind.name()
+            );
+            problems.push(out_of_scope(stage_pointer.clone(), text));
+        }
+        for (relative, target) in kind.targets() {
+            if !covers(target) {
+                let text = format!("the token doesn't cover the target pipeline `{}`", target.escape_debug());
+                problems.push(out_of_scope(format!("{stage_pointer}{relative}"), text));
+            }
         }
     }
     for (name, input) in &definition.inputs {
-        let is_unchanged = existing.is_some_and(|it| it.inputs.get(name) == Some(input));
-        if !is_unchanged {
+        if existing.is_none_or(|it| it.inputs.get(name) != Some(input)) {
             let text = "a scoped token can't add or change an input, because it uses shared resources";
             problems.push(out_of_scope(pointer("inputs", name), text.to_owned()));
         }
     }
     problems
-}
-
-/// Adds a problem if a stage uses shared resources, and one for each pipeline outside the token's scope that
-/// the stage publishes to.
-fn check_scope_of_stage(
-    name: &str,
-    stage: &StageDefinition,
-    covers: &dyn Fn(&str) -> bool,
-    problems: &mut Vec<Problem>,
-) {
-    let kind = kind(stage);
-    let stage_pointer = format!("{}/{}", pointer("stages", name), kind.name());
-    if kind.uses_host() {
-        let text = format!(
-            "a scoped token can't add or change this `{}` stage, because it uses shared resources",
-            kind.name()
-        );
-        problems.push(out_of_scope(stage_pointer.clone(), text));
-    }
-    for (relative, target) in kind.targets() {
-        if !covers(target) {
-            let text = format!("the token doesn't cover the target pipeline `{}`", target.escape_debug());
-            problems.push(out_of_scope(format!("{stage_pointer}{relative}"), text));
-        }
-    }
 }
 
 /// Returns the problem for the part of a definition at `place`, which a scoped token may not add.
@@ -279,31 +267,22 @@ pub(crate) fn unmask(edited: &Definition, original: &Definition) -> serde_json::
     for (name, stage) in &edited.stages {
         let kind = kind(stage);
         let stage_pointer = format!("{}/{}", pointer("stages", name), kind.name());
-        if !has_same_url(&new, &old, &stage_pointer) {
+        // A secret must not reach another URL than the one for which it was given.
+        let url = format!("{stage_pointer}/url");
+        if new.pointer(&url) != old.pointer(&url) {
             continue;
         }
         for (relative, secret) in kind.secrets() {
-            if secret.reveal() == Secret::HIDDEN {
-                restore_secret(&mut new, &old, &format!("{stage_pointer}{relative}"));
+            let pointer = format!("{stage_pointer}{relative}");
+            if secret.reveal() == Secret::HIDDEN
+                && let Some(masked) = new.pointer_mut(&pointer)
+                && let Some(secret) = find_secret(&old, &pointer)
+            {
+                masked.clone_from(secret);
             }
         }
     }
     serde_json::from_value(new)
-}
-
-/// Whether the stage at this pointer has the same URL in both definitions, or none in either.
-fn has_same_url(edited: &serde_json::Value, original: &serde_json::Value, stage_pointer: &str) -> bool {
-    let url = format!("{stage_pointer}/url");
-    edited.pointer(&url) == original.pointer(&url)
-}
-
-/// Replaces the `***` at this pointer with the original's secret, if the original has one for it.
-fn restore_secret(edited: &mut serde_json::Value, original: &serde_json::Value, secret_pointer: &str) {
-    if let Some(masked) = edited.pointer_mut(secret_pointer)
-        && let Some(secret) = find_secret(original, secret_pointer)
-    {
-        masked.clone_from(secret);
-    }
 }
 
 /// An edited definition has the placeholder `***` at `secret_pointer`. Returns the secret that the

@@ -92,8 +92,7 @@ impl Neighbours {
         inlet: Inlet,
     ) -> Result<Membership, Problem> {
         let mut pipelines = self.pipelines();
-        let targets_of = |name: &str| pipelines.get(name).map(|neighbour| &neighbour.targets);
-        self.reject_cycle(definition, targets_of)?;
+        self.reject_cycle(definition, |name| Some(&pipelines.get(name)?.targets))?;
         // The number lets the guard tell this pipeline from a later one with the same name.
         // Relaxed: the numbers only have to differ.
         let number = self.next_number.fetch_add(1, Ordering::Relaxed);
@@ -109,8 +108,7 @@ impl Neighbours {
     /// Checks whether adding a pipeline would create a cycle.
     pub(crate) fn check(&self, definition: &Definition) -> Result<(), Problem> {
         let pipelines = self.pipelines();
-        let targets_of = |name: &str| pipelines.get(name).map(|neighbour| &neighbour.targets);
-        self.reject_cycle(definition, targets_of)
+        self.reject_cycle(definition, |name| Some(&pipelines.get(name)?.targets))
     }
 
     /// Fails if events could return to a definition's pipeline. `targets_of` returns the pipelines to which
@@ -170,9 +168,7 @@ fn show_cycle(own: &str, path: &[String], hides_names: bool) -> String {
     let names = std::iter::once(own).chain(path.iter().map(String::as_str));
     let mut cycle: Vec<_> = names.map(|name| format!("`{name}`")).collect();
     // `own` and `target` needn't be hidden, because the user's definition contains both names.
-    let after_target = 2;
-    let final_own = cycle.len() - 1;
-    let other_pipelines = after_target..final_own;
+    let other_pipelines = 2..cycle.len() - 1;
     if hides_names && !other_pipelines.is_empty() {
         cycle.splice(other_pipelines, ["…".to_owned()]);
     }
@@ -192,12 +188,9 @@ fn find_path<'a>(
         if last == to {
             return Some(path);
         }
-        let Some(next_pipelines) = targets_of(last) else { continue };
-        for next in next_pipelines {
-            let is_new = seen.insert(next.clone());
-            if is_new {
-                let longer_path = path.iter().chain([next]).cloned().collect();
-                paths.push(longer_path);
+        for next in targets_of(last).into_iter().flatten() {
+            if seen.insert(next.clone()) {
+                paths.push(path.iter().chain([next]).cloned().collect());
             }
         }
     }

@@ -55,18 +55,29 @@ impl Permissions {
     /// empty permissions, correct stages would get errors too.
     pub(crate) fn new(allowed: &Allowed) -> (Self, Vec<Problem>) {
         let mut problems = Vec::new();
-        let targets = match Targets::new(&allowed.targets) {
-            Ok(targets) => targets,
-            Err(wrong) => {
-                problems.extend(wrong);
-                Targets::default()
-            }
-        };
+        let targets =
+            Targets::new(&allowed.targets).map_err(|wrong| problems.extend(wrong)).unwrap_or_default();
         report_relative_paths("directories", &allowed.directories, &mut problems);
         // `read` concerns inputs, so it is only checked here, and isn't part of the permissions.
         report_relative_paths("read", &allowed.read, &mut problems);
-        report_unusable_programs(&allowed.programs, &mut problems);
-        let authorities = read_authorities(&allowed.ca_files, &mut problems);
+        for (name, command) in &allowed.programs {
+            if let Err(reason) = check_program(command) {
+                let help =
+                    "write the path of a program and its arguments, as in `[/usr/local/bin/score, --fast]`";
+                let text = format!("the program `{}` can't run: {reason}", name.escape_debug());
+                problems.push(Problem::new(text).at(format!("/programs/{name}")).help(help));
+            }
+        }
+        let mut authorities = Vec::new();
+        for (index, path) in allowed.ca_files.iter().enumerate() {
+            match read_certificates(path) {
+                Ok(certificates) => authorities.extend(certificates),
+                Err(reason) => {
+                    let text = format!("cannot read certificates from {}: {reason}", path.display());
+                    problems.push(Problem::new(text).at(format!("/ca_files/{index}")));
+                }
+            }
+        }
         let directories = allowed.directories.clone();
         let programs = allowed.programs.clone();
         (Self { targets, directories, authorities, programs }, problems)
@@ -101,33 +112,6 @@ fn report_relative_paths(key: &str, directories: &[PathBuf], problems: &mut Vec<
             problems.push(Problem::new(text).at(format!("/{key}/{index}")).help(help));
         }
     }
-}
-
-/// Adds a problem for each program that can't run.
-fn report_unusable_programs(programs: &BTreeMap<String, Vec<String>>, problems: &mut Vec<Problem>) {
-    for (name, command) in programs {
-        if let Err(reason) = check_program(command) {
-            let help =
-                "write the path of a program and its arguments, as in `[/usr/local/bin/score, --fast]`";
-            let text = format!("the program `{}` can't run: {reason}", name.escape_debug());
-            problems.push(Problem::new(text).at(format!("/programs/{name}")).help(help));
-        }
-    }
-}
-
-/// Returns the CA certificates in these files, and adds a problem for each file that can't be read.
-fn read_authorities(paths: &[PathBuf], problems: &mut Vec<Problem>) -> Vec<CertificateDer<'static>> {
-    let mut authorities = Vec::new();
-    for (index, path) in paths.iter().enumerate() {
-        match read_certificates(path) {
-            Ok(certificates) => authorities.extend(certificates),
-            Err(reason) => {
-                let text = format!("cannot read certificates from {}: {reason}", path.display());
-                problems.push(Problem::new(text).at(format!("/ca_files/{index}")));
-            }
-        }
-    }
-    authorities
 }
 
 /// Whether `path` is absolute, has no `..`, and lies in one of the allowed `directories`.

@@ -211,8 +211,7 @@ impl Reader {
         let has_key = self.consumer.has_key();
         loop {
             if !self.has_undecided_event {
-                let is_slice_over = self.count_and_check_slice();
-                if is_slice_over {
+                if self.count_and_check_slice() {
                     return Ok(Found::Interrupted);
                 }
                 let Some(event) = self.consumer.try_next()? else { return Ok(Found::Nothing) };

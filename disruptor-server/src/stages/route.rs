@@ -57,7 +57,9 @@ impl<'a> Kind<'a> for &'a RouteStage {
     }
 
     fn build(&self, context: &Context<'_>) -> Recipe {
-        let router = Router::new(context.name, self);
+        let when = compile_view(context.name, self.when.as_deref(), AS_FILTER);
+        let by = compile_view(context.name, self.by.as_deref(), AS_MAP);
+        let router = Router { views: [when, by], cases: self.cases.clone(), otherwise: self.to.clone() };
         let neighbours = Arc::clone(&context.environment.neighbours);
         let source = context.source();
         let stream = context.stream.clone();
@@ -115,21 +117,13 @@ fn compile_view(name: &str, filter: Option<&str>, is_map: bool) -> View {
 }
 
 impl Router {
-    fn new(name: &str, stage: &RouteStage) -> Self {
-        let when = compile_view(name, stage.when.as_deref(), AS_FILTER);
-        let by = compile_view(name, stage.by.as_deref(), AS_MAP);
-        Self { views: [when, by], cases: stage.cases.clone(), otherwise: stage.to.clone() }
-    }
-
     /// Returns the pipeline to which an event is routed, or `Unmatched` if there is none.
     fn choose(&mut self, event: &Event<'_>) -> Result<&str, Unrouted> {
         let [when, by] = &mut self.views;
         if !run_jq("when", when, event)? {
             return Err(Unrouted::Unmatched);
         }
-        let is_by_defined = !by.is_empty();
-        let has_value = is_by_defined && run_jq("by", by, event)?;
-        if has_value {
+        if !by.is_empty() && run_jq("by", by, event)? {
             let case = find_case(&self.cases, by.mapped(*event).payload());
             by.free_large_result();
             if let Some(target) = case {
@@ -185,7 +179,7 @@ impl Handler for Route {
                 let is_delivered = self.deliveries.has_delivered(target, event.sequence)
                     || self.saved_deliveries.has(target, || self.deliveries.id_of(event));
                 if !is_delivered {
-                    self.deliveries.add(target, event);
+                    self.deliveries.add(target, event, event.payload());
                 }
             }
             // The event goes to no other pipeline, but the downstream stages still get it.

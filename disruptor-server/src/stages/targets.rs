@@ -60,14 +60,7 @@ impl AllowedHost {
             None => (text, None),
         };
         let rest = rest.strip_suffix('/').unwrap_or(rest);
-        match rest.split_once('/') {
-            Some((address, bits)) => Self::read_network(address, bits),
-            None => Self::read_host(rest, scheme_port),
-        }
-    }
-
-    /// Parses the two parts of a network such as `10.0.0.0/8`. A network always allows all ports.
-    fn read_network(address: &str, bits: &str) -> Option<Self> {
+        let Some((address, bits)) = rest.split_once('/') else { return Self::read_host(rest, scheme_port) };
         let network = IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok()?;
         Some(Self { host: Host::Network(network), port: None })
     }

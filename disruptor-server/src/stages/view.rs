@@ -177,8 +177,8 @@ impl View {
         }
     }
 
-    /// Makes the view fail on an event for which it compares a string with a number. Only the view that decides
-    /// an event does that. Those that repeat a decision must keep the results of stored events.
+    /// Makes the view fail on an event for which it compares a string with a number. Only the view that
+    /// decides an event does that. Those that repeat a decision must keep the results of stored events.
     pub(crate) fn strict(mut self) -> Self {
         self.allowance.is_strict = true;
         self
@@ -233,8 +233,7 @@ impl View {
             if let Some(passage) = self.try_pass(event) {
                 return passage;
             }
-            let has_memory = self.wait_for_grant();
-            if !has_memory {
+            if !self.wait_for_grant() {
                 return Passage::Interrupted;
             }
         }
@@ -254,8 +253,7 @@ impl View {
         loop {
             let grant = self.try_grant(wanted)?;
             let passage = self.apply_with_grant(event, grant);
-            let is_out_of_memory = matches!(passage, Passage::TooLarge(..));
-            let may_retry_with_more = is_out_of_memory && grant < self.max_grant();
+            let may_retry_with_more = matches!(passage, Passage::TooLarge(..)) && grant < self.max_grant();
             if !may_retry_with_more {
                 return Some(passage);
             }
@@ -306,17 +304,13 @@ impl View {
     /// Returns false if the view is told to stop first.
     pub(crate) fn wait_for_grant(&mut self) -> bool {
         let wanted = self.awaited_grant.unwrap_or(0);
-        loop {
-            let is_reserved = self.memory.resize_within(wanted, STOP_CHECK_INTERVAL);
-            if is_reserved {
-                return true;
-            }
-            let is_stopped = self.allowance.stop.as_ref().is_some_and(|must_stop| must_stop());
-            if is_stopped {
+        while !self.memory.resize_within(wanted, STOP_CHECK_INTERVAL) {
+            if self.allowance.stop.as_ref().is_some_and(|must_stop| must_stop()) {
                 self.awaited_grant = None;
                 return false;
             }
         }
+        true
     }
 
     /// Like [`wait_for_grant`](Self::wait_for_grant), for an async task.
@@ -333,7 +327,9 @@ impl View {
         self.stop_when(Arc::new(|| true));
         let first_try = self.try_pass(&consumer.current().ok()?);
         // Replace that check with one that says "stop" once this future has ended or is dropped.
-        let _stop = self.stop_on_drop();
+        let stop = StopOnDrop(Arc::default());
+        let is_dropped = Arc::clone(&stop.0);
+        self.stop_when(Arc::new(move || is_dropped.load(Ordering::Relaxed)));
         if let Some(passage) = first_try
             && passage != Passage::Interrupted
         {
@@ -357,15 +353,6 @@ impl View {
                 return Some((self, passage));
             }
         }
-    }
-
-    /// Replaces the stop check with one that stops the view once the returned guard is dropped.
-    fn stop_on_drop(&mut self) -> StopOnDrop {
-        let stop = StopOnDrop(Arc::default());
-        let is_dropped = Arc::clone(&stop.0);
-        // Relaxed: the flag guards no other data.
-        self.stop_when(Arc::new(move || is_dropped.load(Ordering::Relaxed)));
-        stop
     }
 
     /// Runs an event through all stages once, within the memory that is granted now.

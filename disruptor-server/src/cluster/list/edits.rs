@@ -37,7 +37,8 @@ pub(in crate::cluster) enum Holding {
     Replica(u64),
 }
 
-/// Who wants a pipeline. An operator needs no response from a server that is down, but the configuration does.
+/// Who wants a pipeline. An operator needs no response from a server that is down, but the configuration
+/// does.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Creator {
     Configuration,
@@ -152,7 +153,7 @@ impl Replicated for ListClient {
         self.announce(name);
         let hosted = self.wait_for_leader(name)?;
         let confirmed = match self.replicas.other_leader(name) {
-            None => self.confirm_change(name).map_err(|it| one_line(&it.problems())),
+            None => self.confirm_change(name).map_err(|it| it.line()),
             Some(leader) => {
                 let response = Request::Confirm(name).ask(&self.raft, &leader, OBEY_TIMEOUT);
                 response.map_err(|reason| format!("`{leader}` {reason}")).flatten()
@@ -170,7 +171,8 @@ impl Replicated for ListClient {
         let one_at_a_time = self.pipelines.lock_changes();
         let Some(id) = self.replicas.id(name) else { return Ok(false) };
         self.replicas.ensure_running()?;
-        // A deletion that is sent to a silent list could take effect after the client was told of its failure.
+        // A deletion that is sent to a silent list could take effect after the client was told of its
+        // failure.
         let list = self.raft.list(READ)?;
         if list.is_deleted(name, id) && list.get(name).is_some() {
             self.obey(name)?;
@@ -248,7 +250,8 @@ impl ListClient {
         Ok(true)
     }
 
-    /// Adds `new` to the list, unless its name is taken, and returns the listing that has the name afterwards.
+    /// Adds `new` to the list, unless its name is taken, and returns the listing that has the name
+    /// afterwards.
     fn declare(&self, definition: &Definition, new: &Listing, creator: Creator) -> Result<Listing> {
         let name = &definition.name;
         loop {
@@ -282,7 +285,8 @@ impl ListClient {
         }
     }
 
-    /// Adds a pipeline of the configuration to the list, and applies its edit. Returns false if the edit waits.
+    /// Adds a pipeline of the configuration to the list, and applies its edit. Returns false if the edit
+    /// waits.
     pub(super) fn declare_configured(&self, definition: &Definition) -> Result<bool> {
         let name = &definition.name;
         let one_at_a_time = self.pipelines.lock_changes();
@@ -309,11 +313,11 @@ impl ListClient {
         Ok(is_done)
     }
 
-    /// Makes a local pipeline a replica, and imports it. Its stages have `limit` to stop. The caller holds the
-    /// change lock.
+    /// Makes a local pipeline a replica, and imports it. Its stages have `limit` to stop. The caller holds
+    /// the change lock.
     ///
-    /// The record is the point of no return: after a crash, a replica that the list lacks is imported like any
-    /// other. The other servers wait for an imported pipeline's data, and so this one founds its group.
+    /// The record is the point of no return: after a crash, a replica that the list lacks is imported like
+    /// any other. The other servers wait for an imported pipeline's data, and so this one founds its group.
     fn convert(&self, name: &str, text: String, limit: Duration) -> Result {
         if self.raft.is_remote_standby() {
             let problem = Problem::new("this server is a remote standby, so no pipeline can begin here");
@@ -386,8 +390,8 @@ impl ListClient {
     }
 
     pub(in crate::cluster) fn holding(&self, name: &str) -> Holding {
-        // The name becomes a path. A conversion adds the replica before the directory stops looking local, and
-        // if it fails, forgets the replica only afterwards. So look at the directory before and after.
+        // The name becomes a path. A conversion adds the replica before the directory stops looking local,
+        // and if it fails, forgets the replica only afterwards. So look at the directory before and after.
         let is_local = || !name.contains(['/', '.']) && is_local(&self.pipelines.directory().join(name));
         let was_local = is_local();
         match self.replicas.id(name) {
@@ -463,8 +467,8 @@ impl ListClient {
         Request::Obey(name).ask_all(&self.raft, OBEY_TIMEOUT)
     }
 
-    /// Waits until a new or changed pipeline has a leader. For a while, it also waits for three voters, so that
-    /// even the first events survive the loss of a server.
+    /// Waits until a new or changed pipeline has a leader. For a while, it also waits for three voters, so
+    /// that even the first events survive the loss of a server.
     fn wait_for_leader(&self, name: &str) -> Result<Arc<Hosted>> {
         let wanted = (self.raft.connected_nodes().len() + 1).min(3);
         let deadline = Instant::now() + VOTERS_TIMEOUT;

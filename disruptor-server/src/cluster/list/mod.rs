@@ -21,7 +21,7 @@ use disruptor_engine::replica::Mirror;
 use disruptor_engine::{Sequence, files};
 
 use super::record::{DELETED, definition_of};
-use super::{Elsewhere, INTERVAL, POLL_INTERVAL, Raft, Replicas, one_line};
+use super::{Elsewhere, INTERVAL, POLL_INTERVAL, Raft, Replicas};
 use crate::pipelines::{Pipelines, Refusal, Result, is_unfinished_restore};
 use crate::util::{ignore_not_found, lock, log};
 use step::Step;
@@ -131,14 +131,13 @@ impl ListClient {
                     Ok(true) => lock(&self.state).pending.retain(|it| *it != definition),
                     Ok(false) => {}
                     Err(refusal) => {
-                        let text =
-                            format!("pipeline `{}`: {}", definition.name, one_line(&refusal.problems()));
+                        let text = format!("pipeline `{}`: {}", definition.name, refusal.line());
                         result = result.and(Err(later(text)));
                     }
                 }
             }
         }
-        let problem = result.err().map(|refusal| one_line(&refusal.problems()));
+        let problem = result.err().map(|refusal| refusal.line());
         if self.replicas.ensure_running().is_ok() && self.problem() != problem {
             log(format_args!(
                 "cluster: {}",
@@ -183,7 +182,8 @@ impl ListClient {
                 }
             } else if let Some(listing) = list.get(&name) {
                 if self.replicas.leads(&name) {
-                    // Stages and inputs ask for this at once, but a pipeline without them needs it for its retention.
+                    // Stages and inputs ask for this at once, but a pipeline without them needs it for its
+                    // retention.
                     drop(self.confirm_definition(&name));
                 }
                 result = result.and(self.release_if_due(&name, listing));
@@ -229,7 +229,8 @@ impl ListClient {
         }
     }
 
-    /// Obeys the list for one name, and returns the list as it was read last. The caller holds the change lock.
+    /// Obeys the list for one name, and returns the list as it was read last. The caller holds the change
+    /// lock.
     fn obey(&self, name: &str) -> Result<Arc<List>> {
         self.pipelines.assert_changes_locked();
         loop {
@@ -288,8 +289,8 @@ impl ListClient {
         self.obey(name).map(drop)
     }
 
-    /// Obeys the list for another server. A deleted pipeline stops even during a long change of another one, or
-    /// it would acknowledge events after its deletion. A later round then removes its files.
+    /// Obeys the list for another server. A deleted pipeline stops even during a long change of another one,
+    /// or it would acknowledge events after its deletion. A later round then removes its files.
     pub(super) fn apply_announced(&self, name: &str) -> Result {
         if let Some(id) = self.replicas.id(name)
             && self.raft.list(READ)?.is_deleted(name, id)
@@ -330,8 +331,8 @@ impl ListClient {
         Ok(())
     }
 
-    /// Returns the cluster's pipelines, each with its definition if this version can read it, and why some may
-    /// be missing or outdated. A backup then finds a current replica of each.
+    /// Returns the cluster's pipelines, each with its definition if this version can read it, and why some
+    /// may be missing or outdated. A backup then finds a current replica of each.
     pub(crate) fn all_pipelines(&self) -> (BTreeMap<String, Option<Definition>>, Vec<String>) {
         let deadline = Instant::now() + LIST_TIMEOUT;
         let mut read = self.raft.list(READ);
@@ -355,7 +356,7 @@ impl ListClient {
             warnings.push(format!(
                 "pipelines may be missing or have outdated targets, because `{own}` can't catch up with their \
                  list: {}",
-                one_line(&refusal.problems())
+                refusal.line()
             ));
         }
         warnings.extend(self.warnings());

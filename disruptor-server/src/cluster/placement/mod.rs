@@ -92,8 +92,8 @@ impl Plan {
         Some(leader.voters.iter().cloned().collect())
     }
 
-    /// Returns the responding servers that vote for a pipeline, or have a replica, except remote standbys. The
-    /// votes alone are unknown while an old server hands its leadership over.
+    /// Returns the responding servers that vote for a pipeline, or have a replica, except remote standbys.
+    /// The votes alone are unknown while an old server hands its leadership over.
     fn holders(&self, name: &str) -> Servers {
         let voters = self.voters(name).unwrap_or_default();
         let has_replica =
@@ -106,15 +106,14 @@ impl Plan {
     }
 
     fn moves(&self) -> Vec<Move> {
-        let names = |servers: Servers| Vec::from_iter(servers);
         let replicas = self.replicas.iter().map(|(name, now, goal)| {
             let lags = goal.iter().filter_map(|server| self.reports.get(server)?.get(name));
             let has_begun = now.is_superset(goal);
             build!(Move {
                 pipeline: name.clone(),
                 kind: MoveKind::Replica,
-                from: names(&(now | &self.holders(name)) - goal),
-                to: names(goal - &self.voters(name).unwrap_or_else(|| now.clone())),
+                from: Vec::from_iter(&(now | &self.holders(name)) - goal),
+                to: Vec::from_iter(goal - &self.voters(name).unwrap_or_else(|| now.clone())),
                 lag: lags.map(|it| it.status.lag).max().filter(|_| has_begun),
             })
         });
@@ -254,10 +253,10 @@ fn plan_leader_moves(plan: &Plan, eligible: &Servers) -> Vec<[String; 3]> {
     let mut led = BTreeMap::new();
     for (server, reports) in &plan.reports {
         for (name, report) in reports {
-            if report.status.role == Role::Leader {
+            let leads = report.status.role == Role::Leader;
+            if leads {
                 led.insert(name, &report.status);
             }
-            let leads = report.status.role == Role::Leader;
             if report.is_movable && report.voters.contains(server) && (leads || eligible.contains(server)) {
                 movable.entry(server.clone()).or_default().insert(name.clone(), report.status.epoch);
             }

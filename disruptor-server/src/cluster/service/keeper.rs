@@ -99,9 +99,8 @@ struct Turn<'a> {
 
 impl Keeper {
     pub(in crate::cluster) fn new(host: Arc<ServiceHost>) -> Self {
-        let repairer = Repairer::new(Arc::clone(&host));
         Self {
-            repairer,
+            repairer: Repairer::new(Arc::clone(&host)),
             presence: Presence::default(),
             host,
             known: Known::default(),
@@ -283,8 +282,8 @@ impl Keeper {
                 && offers().iter().any(|it| it.start < first && it.end >= end);
             self.known.better_copy = is_better.then_some("another server has earlier outputs");
         }
-        // The operator's command may have been interrupted, or the program may have accepted a divergence. The
-        // holder of the change lock may be waiting for this turn to release the log.
+        // The operator's command may have been interrupted, or the program may have accepted a divergence.
+        // The holder of the change lock may be waiting for this turn to release the log.
         if turn.leads
             && self.host.backend.phase().0 == Phase::Live
             && self.problem().is_none()
@@ -295,8 +294,9 @@ impl Keeper {
         Ok(())
     }
 
-    /// Copies the outputs that precede the log's snapshots into an empty stream, for up to a turn. This replica
-    /// may outlive every server that has them. Returns where the stream must begin, if that is elsewhere.
+    /// Copies the outputs that precede the log's snapshots into an empty stream, for up to a turn. This
+    /// replica may outlive every server that has them. Returns where the stream must begin, if that is
+    /// elsewhere.
     fn copy_older(&mut self, turn: &Turn<'_>) -> Result<Option<Sequence>> {
         let service = &self.host.name;
         let copying_to = &mut self.known.copying_to;
@@ -310,7 +310,8 @@ impl Keeper {
         if copying_to.is_none_or(|end| end <= next) {
             let is_empty = is_empty()?;
             let (offers, is_anyone_silent) = turn.cluster.outputs.survey(service);
-            // An offer must leave no hole, neither after these outputs, nor before those that can be computed.
+            // An offer must leave no hole, neither after these outputs, nor before those that can be
+            // computed.
             let usable =
                 offers.into_iter().filter(|it| (is_empty || it.start <= next) && it.end >= computable);
             *copying_to = match usable.min_by_key(|it| it.start) {
@@ -375,7 +376,8 @@ impl Keeper {
             known.missing_output =
                 known.progress.first_needed_output().filter(|it| !turn.leads && *it < first);
         }
-        // Retention removes outputs only once its note has reached the other replicas, through the log's notes.
+        // Retention removes outputs only once its note has reached the other replicas, through the log's
+        // notes.
         if turn.leads && turn.log.wait_for_notes(Duration::ZERO) {
             mirror.confirm_notes(known.exported_saves);
         }

@@ -6,8 +6,8 @@ use disruptor_api::Definition;
 use disruptor_cluster::replication::move_aside;
 
 use super::Result;
+use crate::cluster::Cluster;
 use crate::cluster::record::has_own_files;
-use crate::cluster::{Cluster, one_line};
 use crate::services::{OutputsState, ServiceHost, outputs_name};
 use crate::util::log;
 
@@ -27,7 +27,7 @@ impl Presence {
         let is_elsewhere = || cluster.elsewhere.has(&host.name) && !cluster.replicas.has_local(&host.name);
         if !is_elsewhere() {
             if let Some(definition) = &self.removed {
-                pipelines.create(definition.clone()).map_err(|it| one_line(&it.problems()))?;
+                pipelines.create(definition.clone()).map_err(|it| it.line())?;
                 self.removed = None;
             }
             return Ok(true);
@@ -45,7 +45,7 @@ impl Presence {
         let has_letters = !matches!(crate::letters::dead_letters(stream), Ok(None));
         let is_copy = (is_empty || cluster.outputs.marks(&host.name).come_from(id)?) && !has_letters;
         let definition = outputs.pipeline.spec().clone();
-        pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| one_line(&it.problems()))?;
+        pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| it.line())?;
         self.removed = Some(definition);
         host.replica.set_outputs(OutputsState::Unchecked);
         if !is_copy || has_own_files(&directory) {
@@ -55,7 +55,7 @@ impl Presence {
                 moved.display()
             ));
         }
-        pipelines.remove_closed(&name).map_err(|it| one_line(&it.problems()))?;
+        pipelines.remove_closed(&name).map_err(|it| it.line())?;
         Ok(false)
     }
 }

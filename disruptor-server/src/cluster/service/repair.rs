@@ -59,7 +59,8 @@ impl Repairer {
         (!cluster.outputs.survey(service).0.is_empty()).then_some(Repair::Replace(DAMAGED))
     }
 
-    /// `outputs` is `None` if they are too damaged to open. Does nothing if they have been reopened meanwhile.
+    /// `outputs` is `None` if they are too damaged to open. Does nothing if they have been reopened
+    /// meanwhile.
     pub(super) fn repair(
         &mut self,
         cluster: &Cluster,
@@ -81,7 +82,7 @@ impl Repairer {
             let stream = outputs.pipeline.stream().clone();
             let first = stream.first_sequence().ok();
             let users = Arc::downgrade(&outputs);
-            pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| one_line(&it.problems()))?;
+            pipelines.close_local(outputs, CLOSE_TIMEOUT).map_err(|it| it.line())?;
             self.closed = Some(definition);
             let deadline = Instant::now() + CLOSE_TIMEOUT;
             while users.strong_count() > 0 && Instant::now() < deadline {

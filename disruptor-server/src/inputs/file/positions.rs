@@ -49,8 +49,7 @@ pub(crate) fn copy_positions_to_notes(
     stream: &Stream,
 ) -> io::Result<()> {
     for input in definition.inputs.keys() {
-        let local_positions = Positions::new(directory, input, None);
-        let Some(text) = local_positions.read_file()? else { continue };
+        let Some(text) = Positions::new(directory, input, None).read_file()? else { continue };
         stream.save_note(&note_name(input), &text).map_err(io::Error::other)?;
     }
     Ok(())
@@ -156,8 +155,7 @@ impl Positions {
     pub(super) fn wait_for_replicas(&self, progress: &Progress) -> Result<(), Stop> {
         let Some(Note { stream, .. }) = &self.note else { return Ok(()) };
         while !stream.wait_for_notes(POLL_INTERVAL) {
-            let should_stop = progress.sleep(POLL_INTERVAL);
-            if should_stop {
+            if progress.sleep(POLL_INTERVAL) {
                 return Err(Stop::Asked);
             }
         }

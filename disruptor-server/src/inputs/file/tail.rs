@@ -22,17 +22,13 @@ use crate::inputs::reading::{CHUNK_BYTES, Reading};
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
 /// Why a file can't be read further.
+#[derive(derive_more::From)]
 pub(super) enum ReadError {
+    #[from]
     Io(io::Error),
     Content(Stop),
     /// The whole input must stop, not only this file.
     Input(Stop),
-}
-
-impl From<io::Error> for ReadError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
 }
 
 #[derive(Debug)]

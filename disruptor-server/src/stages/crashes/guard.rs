@@ -48,10 +48,8 @@ impl PipelineCrashes {
     /// when the stage started, so one of those events may have crashed the previous process.
     pub(crate) fn guard(&self, stage: &str, backlog_end: Sequence) -> CrashGuard {
         let id = StageId { pipeline: hash(&self.pipeline), stage: hash(stage) };
-        let crashed_at = match &self.recorder {
-            Some(recorder) => lock(&recorder.state).uncleared_record(id).map(|record| record.place.sequence),
-            None => None,
-        };
+        let crashed_at =
+            self.recorder.as_ref().and_then(|it| Some(lock(&it.state).uncleared_record(id)?.place.sequence));
         CrashGuard {
             recorder: self.recorder.clone(),
             id,
@@ -118,23 +116,12 @@ impl CrashGuard {
             }
             // The places differ if the stage is only starting, and `record` is a crash in a later activity,
             // such as saving a snapshot. That activity is retried when the stage reaches it.
-            let is_retry_of_crash = record.place == place;
-            if is_retry_of_crash {
+            if record.place == place {
                 self.crashed_at.set(None);
                 // If the process survives the retry, dropping this marker clears the verdict.
                 return Ok(Some(recorder.wait_to_run_alone_and_mark(place, stopper)));
             }
         }
-        Ok(self.mark_if_needed(recorder, place, stopper))
-    }
-
-    /// Writes a marker for the event or activity at `place`, if it might have crashed the previous process.
-    fn mark_if_needed<'a>(
-        &self,
-        recorder: &'a Recorder,
-        place: Place,
-        stopper: &Stopper,
-    ) -> Option<Marker<'a>> {
         let earlier_places = self.visited_places.get();
         self.visited_places.set(earlier_places.saturating_add(1));
         // An activity has a negative sequence, so it always counts as backlog.
@@ -147,15 +134,12 @@ impl CrashGuard {
             // yet when the stage started.
             _ => is_in_backlog || earlier_places < MIN_MARKED_EVENTS,
         };
-        if needs_marker { Some(recorder.mark(place, stopper)) } else { None }
+        Ok(needs_marker.then(|| recorder.mark(place, stopper)))
     }
 
     /// Returns the record of the stage's last crash, if its verdict applies at `place`.
     fn crash_that_applies(&self, recorder: &Recorder, place: Place) -> Option<CrashRecord> {
-        let crashed_at = self.crashed_at.get()?;
-        if !verdict_applies(crashed_at, place.sequence) {
-            return None;
-        }
+        self.crashed_at.get().filter(|crashed_at| verdict_applies(*crashed_at, place.sequence))?;
         lock(&recorder.state).uncleared_record(self.id).cloned()
     }
 

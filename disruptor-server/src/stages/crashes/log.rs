@@ -106,20 +106,13 @@ pub(super) fn create_running_file(directory: &Path, started: u64, earlier_crashe
     Ok(file)
 }
 
-pub(super) fn write_marker(file: &File, slot: usize, place: Place) {
-    write_slot(file, slot, &place.encode());
-}
-
-pub(super) fn erase_marker(file: &File, slot: usize) {
-    write_slot(file, slot, &[0; RECORD_BYTES]);
-}
-
-/// Overwrites the marker with the index `slot`. An error is ignored: the server then just has less
-/// information about a crash when it restarts.
-fn write_slot(file: &File, slot: usize, record: &[u8; RECORD_BYTES]) {
+/// Overwrites the marker with the index `slot`, or erases it. An error is ignored: the server then just has
+/// less information about a crash when it restarts.
+pub(super) fn write_marker(file: &File, slot: usize, place: Option<Place>) {
+    let record = place.map_or([0; RECORD_BYTES], Place::encode);
     let first_marker_offset = FATAL_OFFSET + RECORD_BYTES;
     let offset = first_marker_offset + slot * RECORD_BYTES;
-    let _ = file.write_all_at(record, offset as u64);
+    let _ = file.write_all_at(&record, offset as u64);
 }
 
 pub(super) fn remove_running_file(directory: &Path) {

@@ -27,7 +27,7 @@ use std::time::UNIX_EPOCH;
 pub(crate) use self::guard::CrashGuard;
 use self::log::hash;
 use self::open::Recorder;
-use self::verdict::{CrashRecord, Verdict};
+use self::verdict::Verdict;
 use crate::util::{self, lock};
 
 /// What a stage does between events. These values are stored in place of a sequence.
@@ -64,24 +64,6 @@ impl Drop for CrashWatch {
     }
 }
 
-/// Brings `records` up to date: drops the expired ones, and adds the previous process's crash, if it had one.
-/// Returns the number of crashes in a row, which is 0 after a clean stop.
-fn judge_previous_process(directory: &Path, records: &mut Vec<CrashRecord>, now: u64) -> u64 {
-    let crash = log::read_previous_crash(directory);
-    verdict::expire(records, now);
-    let Some(crash) = crash else { return 0 };
-    verdict::judge(records, &crash, now);
-    let crashes = verdict::consecutive_crashes(&crash, now);
-    tracing::debug!(crashes, ?records, "the previous process has crashed");
-    crashes
-}
-
-/// Whether a stage has yet to retry something that may have crashed the process.
-fn has_suspects(records: &[CrashRecord]) -> bool {
-    // A paused stage is a suspect too. It only waits before it retries.
-    records.iter().any(|record| matches!(record.verdict, Verdict::Suspect | Verdict::Paused))
-}
-
 impl Crashes {
     /// Analyses the previous process's crash, if there was one, and starts to record crashes of this process.
     /// The caller must hold the directory's lock.
@@ -89,7 +71,14 @@ impl Crashes {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let stored = records::load(directory);
         let mut records = stored.clone();
-        let crashes = judge_previous_process(directory, &mut records, now);
+        let crash = log::read_previous_crash(directory);
+        verdict::expire(&mut records, now);
+        let crashes = crash.map_or(0, |crash| {
+            verdict::judge(&mut records, &crash, now);
+            let crashes = verdict::consecutive_crashes(&crash, now);
+            tracing::debug!(crashes, ?records, "the previous process has crashed");
+            crashes
+        });
         // This overwrites the previous process's file, so it must come after the judging.
         let running_file = match log::create_running_file(directory, now, crashes) {
             Ok(file) => file,
@@ -106,7 +95,10 @@ impl Crashes {
         signals::install();
         // While a stage has yet to retry a suspected crash, all stages must write to `.running` what they are
         // doing. They do so only if the count is above 0, so use at least 1, even after a clean stop.
-        let assumed_crashes = if has_suspects(&records) { crashes.max(1) } else { crashes };
+        // A paused stage is a suspect too. It only waits before it retries.
+        let has_suspects =
+            records.iter().any(|record| matches!(record.verdict, Verdict::Suspect | Verdict::Paused));
+        let assumed_crashes = if has_suspects { crashes.max(1) } else { crashes };
         let recorder = Arc::new(Recorder::new(directory, running_file, assumed_crashes, records));
         *lock(&self.0) = Some(Arc::clone(&recorder));
         CrashWatch(Some(recorder))

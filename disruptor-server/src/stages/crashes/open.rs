@@ -61,10 +61,6 @@ impl State {
         self.turn.is_some_and(|turn| Instant::now() < turn.expires)
     }
 
-    fn has_markers(&self) -> bool {
-        self.is_slot_used.contains(&true)
-    }
-
     /// Marks the first free slot as used, and returns it. Adds a slot if none is free.
     fn take_slot(&mut self) -> usize {
         if let Some(free) = self.is_slot_used.iter().position(|is_used| !is_used) {
@@ -73,18 +69,6 @@ impl State {
         }
         self.is_slot_used.push(true);
         self.is_slot_used.len() - 1
-    }
-
-    /// Records that the stage `id` has got past the place of its last crash. Also ends its turn to run alone,
-    /// so that the other stages can go on.
-    fn clear_suspect(&mut self, id: StageId) {
-        // A turn expires, so if this stage was slow, another stage may have the turn by now.
-        if self.turn.is_some_and(|turn| turn.suspect == id) {
-            self.turn = None;
-        }
-        if let Some(record) = self.uncleared_record(id) {
-            record.verdict = Verdict::Cleared;
-        }
     }
 }
 
@@ -121,8 +105,7 @@ impl Recorder {
     pub(super) fn forget_if(&self, pipeline: u64, is_obsolete: impl Fn(&CrashRecord) -> bool) {
         let mut state = lock(&self.state);
         let count_before = state.records.len();
-        let must_go = |record: &CrashRecord| record.place.id.pipeline == pipeline && is_obsolete(record);
-        state.records.retain(|record| !must_go(record));
+        state.records.retain(|record| record.place.id.pipeline != pipeline || !is_obsolete(record));
         if state.records.len() < count_before {
             self.store(&state);
         }
@@ -140,8 +123,9 @@ impl Recorder {
     pub(super) fn wait_to_run_alone_and_mark(&self, place: Place, stopper: &Stopper) -> Marker<'_> {
         let claimed_at = self.claim_turn(place.id, stopper);
         // Any other stage that has a marker is still busy, so let it finish.
-        let mut state =
-            self.wait_while(stopper, |state| state.has_markers() && claimed_at.elapsed() < ISOLATION_TIMEOUT);
+        let mut state = self.wait_while(stopper, |state| {
+            state.is_slot_used.contains(&true) && claimed_at.elapsed() < ISOLATION_TIMEOUT
+        });
         // Renew the turn, so that this stage may run alone for `ISOLATION_TIMEOUT`, however long it has
         // waited.
         state.turn = Some(Turn { suspect: place.id, expires: Instant::now() + ISOLATION_TIMEOUT });
@@ -164,13 +148,13 @@ impl Recorder {
         let slot = state.take_slot();
         // This write is harmless even after the server has stopped. The file is then unlinked, so a later
         // server never sees the marker.
-        log::write_marker(&self.running_file, slot, place);
+        log::write_marker(&self.running_file, slot, Some(place));
         slot
     }
 
     /// Erases the marker in this slot of the file `.running`, and frees the slot.
     pub(super) fn clear_marker(&self, state: &mut State, slot: usize) {
-        log::erase_marker(&self.running_file, slot);
+        log::write_marker(&self.running_file, slot, None);
         state.is_slot_used[slot] = false;
         // Nobody waits unless a stage has the turn to run alone. That stage may be waiting for this marker to
         // go, or the other stages for the turn to end.
@@ -208,7 +192,11 @@ impl Drop for Marker<'_> {
         self.recorder.clear_marker(&mut state, self.slot);
         if self.is_suspect {
             // The stage has retried the place of its last crash, and the process has survived.
-            state.clear_suspect(self.place.id);
+            let id = self.place.id;
+            state.turn.take_if(|turn| turn.suspect == id);
+            if let Some(record) = state.uncleared_record(id) {
+                record.verdict = Verdict::Cleared;
+            }
             self.recorder.store(&state);
         }
     }

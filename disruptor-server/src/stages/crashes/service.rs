@@ -83,24 +83,6 @@ impl ServiceCrashes {
         ))
     }
 
-    /// Fails if the service's recovery is halted, because the process has ended too often during it.
-    fn check_recovery(&self, records: &[CrashRecord]) -> Result<(), String> {
-        let halted =
-            records.iter().find(|it| it.place == self.recovery_place() && it.verdict == Verdict::Halted);
-        let Some(CrashRecord { kills, .. }) = halted else { return Ok(()) };
-        Err(format!(
-            "the server's process ended {kills} times while the service was recovering, possibly because it \
-             ran out of memory"
-        ))
-    }
-
-    /// Returns the highest sequence at which a handler of this service has crashed too often to run again, or
-    /// `Sequence::MIN` if there is none.
-    fn highest_forbidden_sequence(&self, records: &[CrashRecord]) -> Sequence {
-        let forbidding = records.iter().filter(|it| self.forbids_handler(it));
-        forbidding.map(|it| it.place.sequence).max().unwrap_or(Sequence::MIN)
-    }
-
     /// Deletes this service's crash records for the places that `is_obsolete` selects.
     fn forget_if(&self, is_obsolete: impl Fn(Place) -> bool) {
         self.recorder.forget_if(self.pipeline_hash, |record| is_obsolete(record.place));
@@ -131,9 +113,17 @@ impl Isolation for ServiceCrashes {
     fn begin_recovery(&self) -> Result<(), String> {
         let mut marker_slot = lock(&self.recovery_marker_slot);
         let mut state = lock(&self.recorder.state);
-        self.check_recovery(&state.records)?;
+        let is_halt = |it: &&CrashRecord| it.place == self.recovery_place() && it.verdict == Verdict::Halted;
+        if let Some(CrashRecord { kills, .. }) = state.records.iter().find(is_halt) {
+            return Err(format!(
+                "the server's process ended {kills} times while the service was recovering, possibly because \
+                 it ran out of memory"
+            ));
+        }
         // `enter` looks for earlier crashes of a handler only up to `highest_forbidden`.
-        self.highest_forbidden.store(self.highest_forbidden_sequence(&state.records), Ordering::Relaxed);
+        let forbidden =
+            state.records.iter().filter(|it| self.forbids_handler(it)).map(|it| it.place.sequence);
+        self.highest_forbidden.store(forbidden.max().unwrap_or(Sequence::MIN), Ordering::Relaxed);
         if marker_slot.is_none() {
             *marker_slot = Some(self.recorder.set_marker(&mut state, self.recovery_place()));
         }

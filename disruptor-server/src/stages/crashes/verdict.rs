@@ -80,15 +80,10 @@ pub(super) fn expire(records: &mut Vec<CrashRecord>, now: u64) {
 /// Adds a crash to the records of the stages that were running, and gives each a new verdict. Only markers
 /// show which stages those were, so usually none is known for the first crash.
 pub(super) fn judge(records: &mut Vec<CrashRecord>, crash: &Crash, now: u64) {
-    match crash.fatal {
-        Some(fatal) => judge_signal(records, fatal, &crash.marked, now),
-        None => judge_kill(records, &crash.marked, now),
+    if let Some(fatal) = crash.fatal {
+        return judge_signal(records, fatal, &crash.marked, now);
     }
-}
-
-/// Counts a kill against every stage that was `running`.
-fn judge_kill(records: &mut Vec<CrashRecord>, running: &[Place], now: u64) {
-    for &place in running {
+    for &place in &crash.marked {
         let mut record = carry_over(records, place, now);
         record.kills += 1;
         record.verdict = verdict_on_kills(record.kills);
@@ -124,8 +119,7 @@ fn carry_over(records: &mut Vec<CrashRecord>, place: Place, now: u64) -> CrashRe
     let Some(index) = records.iter().position(|it| it.place.id == place.id) else { return record };
     let earlier = records.swap_remove(index);
     record.stage_signals = earlier.stage_signals;
-    let is_stuck_at_same_place = earlier.place == place && earlier.verdict != Verdict::Cleared;
-    if is_stuck_at_same_place {
+    if earlier.place == place && earlier.verdict != Verdict::Cleared {
         record.signals = earlier.signals;
         record.kills = earlier.kills;
     }

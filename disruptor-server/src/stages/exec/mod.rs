@@ -215,7 +215,7 @@ impl Handler for Exec {
         self.events.push(event.sequence);
         if let Some(to) = &self.stage.to {
             // Add the event with empty data for now. The program's response replaces the data later.
-            self.deliveries.add_without_data(to, event);
+            self.deliveries.add(to, event, &[]);
         }
         Ok(Taken::Passed)
     }

@@ -152,14 +152,18 @@ impl Ledger {
     ) -> io::Result<Self> {
         let mut ledger = Self { location, entries: Vec::new() };
         ledger.location.create_directories()?;
-        ledger.entries = ledger.own_entries(look_up)?;
+        // Leave out the files of an earlier pipeline of the same name, and those whose events a failover
+        // lost.
+        ledger.entries = match ledger.candidates()? {
+            Candidates::Listed(entries) => Self::own_among_listed(entries, look_up)?,
+            Candidates::Found(entries) => ledger.own_among_found(entries, look_up)?,
+        };
         ledger.forget_missing()?;
         ledger.save()?;
         let ledger_path = &ledger.location.ledger;
         // The ledger is in the pipeline's directory, unless the pipeline is replicated and the stage has a
         // configured `directory`.
-        let is_in_pipeline_directory = ledger_path.starts_with(&ledger.location.pipeline_directory);
-        if is_in_pipeline_directory {
+        if ledger_path.starts_with(&ledger.location.pipeline_directory) {
             files::add_witness(ledger_path);
         }
         Ok(ledger)
@@ -167,15 +171,6 @@ impl Ledger {
 
     pub(super) fn directory(&self) -> &Path {
         &self.location.directory
-    }
-
-    /// Returns the entries of the files that hold this pipeline's events, oldest first. That excludes files
-    /// from an earlier pipeline of the same name, and files whose events were lost in a failover.
-    fn own_entries(&self, look_up: impl FnMut(&Stamp) -> io::Result<InStream>) -> io::Result<Vec<Entry>> {
-        match self.candidates()? {
-            Candidates::Listed(entries) => Self::own_among_listed(entries, look_up),
-            Candidates::Found(entries) => self.own_among_found(entries, look_up),
-        }
     }
 
     /// Takes the `entries` of an intact ledger, and keeps those whose files hold this pipeline's events.
@@ -205,8 +200,7 @@ impl Ledger {
     ) -> io::Result<Vec<Entry>> {
         let mut own = Vec::new();
         // Begin with the newest file, whose first event is the least likely to be removed by retention.
-        let newest_first = entries.into_iter().rev();
-        for entry in newest_first {
+        for entry in entries.into_iter().rev() {
             let owns_newer_file = !own.is_empty();
             let is_own = match look_up(&entry.first)? {
                 InStream::Yes => true,
@@ -230,18 +224,12 @@ impl Ledger {
             Ok(text) => return self.candidates_from_ledger(&text),
             Err(error) => error,
         };
-        let was_lost = files::check_not_lost(&self.location.ledger).is_err();
-        if was_lost {
-            Ok(Candidates::Found(self.rebuild(Vec::new())?))
-        } else if read_error.kind() == ErrorKind::NotFound {
-            self.candidates_without_ledger()
-        } else {
-            Err(read_error)
+        if files::check_not_lost(&self.location.ledger).is_err() {
+            return Ok(Candidates::Found(self.rebuild(Vec::new())?));
         }
-    }
-
-    /// Returns the files that may be this stage's, given that `location.ledger` was never written.
-    fn candidates_without_ledger(&self) -> io::Result<Candidates> {
+        if read_error.kind() != ErrorKind::NotFound {
+            return Err(read_error);
+        }
         // If the stage ran before its pipeline was replicated, it has left a ledger at `local_ledger`.
         match fs::read(&self.location.local_ledger) {
             Ok(text) => self.candidates_from_ledger(&text),
@@ -274,27 +262,21 @@ impl Ledger {
         // handled events before, and there is no other stage's ledger.
         let are_own =
             self.location.is_directory_private || (self.location.has_handled_events && !has_other_ledger);
-        let no_suffix = "";
-        if are_own { self.files_with_suffix(no_suffix) } else { Ok(Vec::new()) }
+        if are_own { self.files_with_suffix("") } else { Ok(Vec::new()) }
     }
 
     /// Completes the intact `entries` of a damaged or lost ledger with the stage's files in the directory.
     fn rebuild(&self, mut entries: Vec<Entry>) -> io::Result<Vec<Entry>> {
         let ledger = self.location.ledger.display();
         log(format_args!("{ledger} is incomplete or missing, so the stage looks for its files"));
-        let last_known_suffix = entries.last().map_or("", |last| &last.suffix);
-        let mut found = self.find_stage_files(last_known_suffix)?;
+        let mut found = self.files_with_suffix(&format!(".{}", self.location.owner))?;
+        if found.is_empty() {
+            found = self.files_with_suffix(entries.last().map_or("", |last| &last.suffix))?;
+        }
         found.retain(|entry| !entries.contains(entry));
         entries.append(&mut found);
         entries.sort_by_key(|entry| entry.first.sequence);
         Ok(entries)
-    }
-
-    /// Returns the files whose names have this stage's own suffix, `.PIPELINE.STAGE`. If there are none,
-    /// returns the files with `fallback_suffix`.
-    fn find_stage_files(&self, fallback_suffix: &str) -> io::Result<Vec<Entry>> {
-        let named = self.files_with_suffix(&format!(".{}", self.location.owner))?;
-        if named.is_empty() { self.files_with_suffix(fallback_suffix) } else { Ok(named) }
     }
 
     /// Returns the files that are named `SEQUENCE` + `suffix` + `.ndjson` and begin with an event, oldest
@@ -333,7 +315,7 @@ impl Ledger {
     /// Returns the newest file, if it is still there.
     pub(super) fn newest(&self) -> io::Result<Option<PathBuf>> {
         let Some(entry) = self.entries.last() else { return Ok(None) };
-        if self.has_matching_file(entry)? { Ok(Some(self.path(entry))) } else { Ok(None) }
+        Ok(self.has_matching_file(entry)?.then(|| self.path(entry)))
     }
 
     /// Returns the files that may contain `sequence` or later events, oldest first.
@@ -394,18 +376,6 @@ impl Ledger {
     fn add(&mut self, entry: Entry) -> io::Result<()> {
         let line = entry.encode()?;
         let count_before = self.entries.len();
-        self.add_in_memory(entry)?;
-        let has_only_grown = self.entries.len() == count_before + 1;
-        match File::options().append(true).open(&self.location.ledger) {
-            Ok(mut file) if has_only_grown => file.write_all(&line).and_then(|()| file.sync_data()),
-            // An entry was dropped or moved, or the ledger can't be opened, so write all of it again.
-            _ => self.save(),
-        }
-    }
-
-    /// Adds `entry` at the end of the list, or moves it there. Now and then, this also drops the entries of
-    /// missing files.
-    fn add_in_memory(&mut self, entry: Entry) -> io::Result<()> {
         self.entries.retain(|known| *known != entry);
         self.entries.push(entry);
         // Looking for missing files opens every listed file. Doing that only when the count is a power of two
@@ -413,7 +383,12 @@ impl Ledger {
         if self.entries.len().is_power_of_two() {
             self.forget_missing()?;
         }
-        Ok(())
+        let has_only_grown = self.entries.len() == count_before + 1;
+        match File::options().append(true).open(&self.location.ledger) {
+            Ok(mut file) if has_only_grown => file.write_all(&line).and_then(|()| file.sync_data()),
+            // An entry was dropped or moved, or the ledger can't be opened, so write all of it again.
+            _ => self.save(),
+        }
     }
 
     /// Removes all but `keep` files, those with the oldest events first. The file being written stays.
@@ -476,8 +451,7 @@ fn after_sequence(name: &str) -> Option<&str> {
 /// Opens a file for reading. Returns `None` if it is gone, isn't a plain file, or may not be read.
 pub(super) fn open_plain(path: &Path) -> io::Result<Option<File>> {
     let open = || -> io::Result<Option<File>> {
-        let is_plain = fs::symlink_metadata(path)?.is_file();
-        if is_plain { Ok(Some(File::open(path)?)) } else { Ok(None) }
+        if fs::symlink_metadata(path)?.is_file() { Ok(Some(File::open(path)?)) } else { Ok(None) }
     };
     match open() {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => Ok(None),

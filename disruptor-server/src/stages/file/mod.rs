@@ -108,15 +108,13 @@ fn locate(stage: &FileStage, context: &Context<'_>) -> Location {
     // The stage's consumer is named after the stage.
     let has_handled_events =
         context.stream.consumers().iter().any(|consumer| consumer.name == name && consumer.position > 0);
-    let is_directory_private = stage.directory.is_none();
-    let pipeline_directory = context.directory.to_owned();
     Location {
         directory,
         ledger,
         local_ledger,
-        pipeline_directory,
+        pipeline_directory: context.directory.to_owned(),
         owner,
-        is_directory_private,
+        is_directory_private: stage.directory.is_none(),
         has_handled_events,
     }
 }
@@ -130,18 +128,6 @@ fn find_in_stream(consumer: &mut Consumer, stamp: &Stamp) -> io::Result<InStream
         Err(ConsumeError::Gone { .. }) => Ok(InStream::Unknown),
         Err(error) => Err(io::Error::other(error)),
     }
-}
-
-/// Cuts off whatever follows a file's last complete line, and returns where that line ends. If that complete
-/// line isn't an event, the file stays as it is.
-fn remove_incomplete_line(file: &File) -> io::Result<End> {
-    let end = find_end(file)?;
-    // The stage writes only events, so any other complete line is another program's.
-    let ends_with_foreign_line = end.length > 0 && end.last.is_none();
-    if !ends_with_foreign_line {
-        file.set_len(end.length)?;
-    }
-    Ok(end)
 }
 
 struct Files {
@@ -185,7 +171,11 @@ impl Current {
         // that never reached the disk, and the sync below wouldn't write them. So drop the cached pages, and
         // read what the disk really has.
         evict(&file);
-        let End { length, last } = remove_incomplete_line(&file)?;
+        let End { length, last } = find_end(&file)?;
+        // Remove an incomplete last line, unless the file ends with lines that the stage hasn't written.
+        if length == 0 || last.is_some() {
+            file.set_len(length)?;
+        }
         // The stage won't write the remaining lines again, so they must be durable.
         file.sync_data()?;
         let Some(last_event) = last else { return Ok(None) };
@@ -273,31 +263,20 @@ impl Files {
     /// Whether the stage's files already have the line of the event `sequence`, from before a crash or a
     /// failure. The line to look for is `self.buffer[start..]`.
     fn search_files_for_line(&mut self, sequence: Sequence, start: usize) -> io::Result<bool> {
-        let mut search = self.take_search(sequence);
-        let has_line = search.advance_and_compare(sequence, &self.buffer[start..])?;
-        self.prepare_next_search(search, sequence);
-        Ok(has_line)
-    }
-
-    /// Returns a search that can find the event `sequence`: the previous one if possible, or else a new one.
-    fn take_search(&mut self, sequence: Sequence) -> Search {
-        match self.search.take() {
+        let mut search = match self.search.take() {
             // A search only moves forward, so it can be reused only for a later event. A retried batch may go
             // back to an earlier event.
             Some(search) if search.last_sought < sequence => search,
             _ => Search::new(self.ledger.files_with_events_from(sequence)),
-        }
-    }
-
-    /// Keeps `search`, which has just looked for the event `sequence`, if the files may have later events
-    /// too.
-    fn prepare_next_search(&mut self, search: Search, sequence: Sequence) {
+        };
+        let has_line = search.advance_and_compare(sequence, &self.buffer[start..])?;
         if search.has_ended() {
             // The search has read all files without finding a later event, so later events need no search.
             self.maybe_written_up_to = self.maybe_written_up_to.min(sequence);
         } else if sequence < self.maybe_written_up_to {
             self.search = Some(search);
         }
+        Ok(has_line)
     }
 
     /// Whether the buffer, which begins with the event `first`, can be appended to the current file. It can't
@@ -331,16 +310,6 @@ impl Files {
         // If these events are delivered again after a failure, `take` must search the files for them.
         self.maybe_written_up_to = self.maybe_written_up_to.max(self.last_buffered);
         Ok(())
-    }
-
-    /// Removes the oldest files, if the stage's option `keep` limits their number.
-    fn remove_old_files(&mut self) -> Result<(), Failure> {
-        let Some(keep) = self.keep else { return Ok(()) };
-        // Keep at least one file, because the newest file is being written.
-        self.ledger.remove_old(keep.max(1) as usize).map_err(|error| {
-            let directory = self.ledger.directory().display();
-            Failure::Wait(format!("cannot remove old files from {directory}: {error}"))
-        })
     }
 
     fn sync_current(&mut self) -> Result<(), Failure> {
@@ -432,8 +401,13 @@ impl Handler for Files {
             self.current = None;
         }
         self.append_buffer(first).map_err(|error| self.write_failure(&error))?;
-        if self.must_remove_old_files {
-            self.remove_old_files()?;
+        if self.must_remove_old_files
+            && let Some(keep) = self.keep
+        {
+            self.ledger.remove_old(keep.max(1) as usize).map_err(|error| {
+                let directory = self.ledger.directory().display();
+                Failure::Wait(format!("cannot remove old files from {directory}: {error}"))
+            })?;
             self.must_remove_old_files = false;
         }
         Ok(())

@@ -121,8 +121,7 @@ fn after_last_newline(file: &File, end: u64) -> io::Result<u64> {
         let mut block = vec![0; (block_end - block_start) as usize];
         file.read_exact_at(&mut block, block_start)?;
         if let Some(index) = memchr::memrchr(b'\n', &block) {
-            let newline_offset = block_start + index as u64;
-            return Ok(newline_offset + 1);
+            return Ok(block_start + index as u64 + 1);
         }
         block_end = block_start;
     }

@@ -103,22 +103,17 @@ impl Concurrent {
         let now = Instant::now();
         for (sequence, result) in results {
             let report = self.schedule.record(sequence, result, now);
-            let will_be_retried = matches!(report, Report::Failed(_));
-            if !will_be_retried {
-                self.forget_finished(sequence, &report);
+            if !matches!(report, Report::Failed(_)) {
+                let Unfinished { request, bytes } =
+                    self.unfinished.remove(&sequence).expect("it was in flight");
+                self.unfinished_bytes -= bytes;
+                self.last_finished = self.last_finished.max(sequence);
+                if report == Report::Handled(sequence) {
+                    let latency = request.published.elapsed().unwrap_or_default();
+                    self.link.progress.measure(latency, 1);
+                }
             }
             reports.push(report);
-        }
-    }
-
-    /// Forgets an event that won't be sent again. If it was delivered, this records its latency.
-    fn forget_finished(&mut self, sequence: Sequence, report: &Report) {
-        let Unfinished { request, bytes } = self.unfinished.remove(&sequence).expect("it was in flight");
-        self.unfinished_bytes -= bytes;
-        self.last_finished = self.last_finished.max(sequence);
-        if *report == Report::Handled(sequence) {
-            let latency = request.published.elapsed().unwrap_or_default();
-            self.link.progress.measure(latency, 1);
         }
     }
 
@@ -136,34 +131,6 @@ impl Concurrent {
             is_started
         });
     }
-
-    /// Keeps a stopping stage working until no request is in flight, but for at most `DRAIN_TIMEOUT`. Returns
-    /// the reports.
-    fn wind_down(&mut self) -> Vec<Report> {
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
-        let mut reports = Vec::new();
-        while let Some(time_left) = deadline.checked_duration_since(Instant::now()) {
-            // When the stage resumes, it resends everything from its first unfinished event on, even finished
-            // events. So try to close the gaps below `last_finished`, the highest finished sequence.
-            self.start_due_requests_before(self.last_finished);
-            if self.schedule.in_flight() == 0 {
-                break;
-            }
-            self.collect_results(time_left, &mut reports);
-        }
-        reports
-    }
-
-    /// Forgets all unfinished events, and frees their memory.
-    fn forget_unfinished(&mut self) {
-        // Requests may still be in flight. Replace the pool, so that their late results never arrive.
-        self.pool = Pool::new(Arc::clone(&self.endpoint), &self.link);
-        self.schedule.clear();
-        self.unfinished.clear();
-        self.memory.resize(0);
-        self.unfinished_bytes = 0;
-        self.last_finished = NO_EVENT;
-    }
 }
 
 /// Starts a request, and returns whether it has started. If this server may have lost the lead, or a thread
@@ -174,15 +141,11 @@ fn try_start(request: &Arc<Request>, lease: &mut Lease, pool: &Pool, link: &Link
         link.progress.set_error(failure.reason().to_owned());
         return false;
     }
-    match pool.start(request) {
-        // False means that the memory budget has no room for another thread, which isn't an error.
-        Ok(is_started) => is_started,
-        Err(error) => {
-            let reason = system::explain(&format_args!("cannot start a thread: {error}"));
-            link.progress.set_error(reason);
-            false
-        }
-    }
+    // False means that the memory budget has no room for another thread, which isn't an error.
+    pool.start(request).unwrap_or_else(|error| {
+        link.progress.set_error(system::explain(&format_args!("cannot start a thread: {error}")));
+        false
+    })
 }
 
 /// Returns the memory to reserve for events that use this many `bytes`. Up to `STEP_BYTES` need no
@@ -227,8 +190,7 @@ impl Handler for Concurrent {
     fn poll(&mut self) -> Vec<Report> {
         let mut reports = Vec::new();
         self.collect_results(Duration::ZERO, &mut reports);
-        let no_sequence_limit = Sequence::MAX;
-        self.start_due_requests_before(no_sequence_limit);
+        self.start_due_requests_before(Sequence::MAX);
         let needed_bytes = reservation_for(self.unfinished_bytes);
         if needed_bytes < self.memory.bytes() {
             self.memory.resize(needed_bytes);
@@ -257,8 +219,24 @@ impl Handler for Concurrent {
 
     /// Briefly keeps working before the stage stops, and then forgets the events that are still unfinished.
     fn drain(&mut self) -> Vec<Report> {
-        let reports = self.wind_down();
-        self.forget_unfinished();
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let mut reports = Vec::new();
+        while let Some(time_left) = deadline.checked_duration_since(Instant::now()) {
+            // When the stage resumes, it resends everything from its first unfinished event on, even finished
+            // events. So try to close the gaps below `last_finished`, the highest finished sequence.
+            self.start_due_requests_before(self.last_finished);
+            if self.schedule.in_flight() == 0 {
+                break;
+            }
+            self.collect_results(time_left, &mut reports);
+        }
+        // Requests may still be in flight. Replace the pool, so that their late results never arrive.
+        self.pool = Pool::new(Arc::clone(&self.endpoint), &self.link);
+        self.schedule.clear();
+        self.unfinished.clear();
+        self.memory.resize(0);
+        self.unfinished_bytes = 0;
+        self.last_finished = NO_EVENT;
         reports
     }
 }

@@ -83,8 +83,7 @@ impl Endpoint {
         for (name, value) in event_headers.iter() {
             // A configured header wins over an event header with the same name. The exceptions are the two
             // headers with the events' first and last sequence, which aren't overridable.
-            let is_overridden = is_overridable(name) && self.headers.contains_key(name);
-            if !is_overridden {
+            if !is_overridable(name) || !self.headers.contains_key(name) {
                 headers.insert(name, value.clone());
             }
         }
@@ -103,19 +102,16 @@ impl Endpoint {
             // This request may not have caused the break: the target may have closed an idle connection, or
             // may be down behind a proxy. To find out, resend it. `is_verified` would mean that the client
             // had already ruled out both causes.
-            Err(Error::Broken { is_verified: false, .. }) => self.resend(client, headers, body),
+            Err(Error::Broken { is_verified: false, .. }) => {
+                // `client` opens a new connection, and first checks that the target keeps it open.
+                let sent = self.post(client, headers, body);
+                // If even that connection breaks, the events in `body` must be the cause. Then the first
+                // request counts as a failed attempt too.
+                let counts_twice = matches!(sent, Err(Error::Broken { .. }));
+                self.require_success(sent).map_err(|failure| FailedRequest { failure, counts_twice })
+            }
             sent => self.require_success(sent).map_err(FailedRequest::from),
         }
-    }
-
-    /// Sends a request again after its connection broke. `client` opens a new connection for it, and first
-    /// checks that the target keeps that connection open.
-    fn resend(&self, client: &mut Client, headers: &EventHeaders, body: &[u8]) -> Result<(), FailedRequest> {
-        let sent = self.post(client, headers, body);
-        // If even that connection breaks, the events in `body` must be the cause. Then the first request
-        // counts as a failed attempt too.
-        let counts_twice = matches!(sent, Err(Error::Broken { .. }));
-        self.require_success(sent).map_err(|failure| FailedRequest { failure, counts_twice })
     }
 
     /// Succeeds if the target has accepted a request, and otherwise returns the stage's failure.
@@ -138,8 +134,8 @@ impl Endpoint {
 }
 
 /// Returns the texts to mask in errors: the values of a stage's headers, except `Content-Type`, and its URL's
-/// path and query. Some targets repeat a credential in their error, which the status and the dead letter would
-/// then show to every reader.
+/// path and query. Some targets repeat a credential in their error, which the status and the dead letter
+/// would then show to every reader.
 fn texts_to_mask(stage: &HttpStage) -> Vec<String> {
     let mut texts = Vec::new();
     for (_, value) in stage.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("content-type")) {
@@ -165,25 +161,16 @@ fn texts_to_mask(stage: &HttpStage) -> Vec<String> {
 /// Replaces each of the `secrets` in a text from the target. The text becomes part of a failure's reason,
 /// which appears in the status and in dead letters.
 fn mask(text: &str, secrets: &[String]) -> String {
-    let mut masked = text.to_owned();
-    for secret in secrets {
-        masked = masked.replace(secret, Secret::HIDDEN);
-    }
-    masked
-}
-
-/// Describes a response by its status and the beginning of its body, with the `secrets` masked.
-fn describe_response(response: &Response<Vec<u8>>, secrets: &[String]) -> String {
-    let body = mask(&String::from_utf8_lossy(response.body()), secrets);
-    let quote: String = body.trim().chars().take(MAX_QUOTED_CHARS).collect();
-    let separator = if quote.is_empty() { "" } else { ": " };
-    format!("the target answered {}{separator}{quote}", response.status())
+    secrets.iter().fold(text.to_owned(), |masked, secret| masked.replace(secret, Secret::HIDDEN))
 }
 
 /// Returns the failure that an unsuccessful response maps to.
 fn failure_for_status(response: &Response<Vec<u8>>, secrets: &[String]) -> Failure {
     let delay = retry_after(response.headers());
-    let reason = describe_response(response, secrets);
+    let body = mask(&String::from_utf8_lossy(response.body()), secrets);
+    let quote: String = body.trim().chars().take(MAX_QUOTED_CHARS).collect();
+    let separator = if quote.is_empty() { "" } else { ": " };
+    let reason = format!("the target answered {}{separator}{quote}", response.status());
     let failure = match response.status().as_u16() {
         300..400 => {
             let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());

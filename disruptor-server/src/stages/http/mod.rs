@@ -83,10 +83,23 @@ impl<'a> Kind<'a> for &'a HttpStage {
     fn build(&self, context: &Context<'_>) -> Recipe {
         let permissions = context.environment.permissions.clone();
         let endpoint = Arc::new(Endpoint::new(self, permissions, context.source()));
-        let mut recipe = serial_recipe(self, Arc::clone(&endpoint));
+        let batch = self.batch as usize;
+        let serial_endpoint = Arc::clone(&endpoint);
+        let serial = Recipe::new(move || Ok(Serial::new(Arc::clone(&serial_endpoint), batch)));
+        let mut recipe = Recipe { attempts: self.attempts, longest_pause: self.longest_pause.0, ..serial };
         if self.concurrency > 1 {
+            let concurrency = self.concurrency as usize;
+            // This handler retries by itself, with the recipe's policy.
+            let retry = recipe.retry();
+            let backoff = recipe.backoff();
+            // The handler starts requests long after it has taken their events. Before each request, it
+            // checks with the lease that this server still leads the pipeline.
+            let lease = Lease::new(&context.environment.neighbours, context.definition);
             // Replace only the recipe's handler, and keep its retry settings.
-            use_concurrent_handler(&mut recipe, self.concurrency as usize, endpoint, context);
+            recipe.make = Arc::new(move |link| {
+                let schedule = schedule::Schedule::new(concurrency, retry.clone(), backoff.clone());
+                Ok(Box::new(Concurrent::new(Arc::clone(&endpoint), schedule, link, lease.clone())))
+            });
         }
         recipe
     }
@@ -108,32 +121,6 @@ impl<'a> Kind<'a> for &'a HttpStage {
     fn targets(&self) -> Vec<(String, &'a str)> {
         Vec::new()
     }
-}
-
-/// Returns a recipe with the stage's retry settings, whose handler sends one request at a time.
-fn serial_recipe(stage: &HttpStage, endpoint: Arc<Endpoint>) -> Recipe {
-    let batch = stage.batch as usize;
-    let recipe = Recipe::new(move || Ok(Serial::new(Arc::clone(&endpoint), batch)));
-    Recipe { attempts: stage.attempts, longest_pause: stage.longest_pause.0, ..recipe }
-}
-
-/// Replaces the recipe's handler with one that has up to `concurrency` requests in flight.
-fn use_concurrent_handler(
-    recipe: &mut Recipe,
-    concurrency: usize,
-    endpoint: Arc<Endpoint>,
-    context: &Context<'_>,
-) {
-    // This handler retries by itself, with the recipe's policy.
-    let retry = recipe.retry();
-    let backoff = recipe.backoff();
-    // The handler starts requests long after it has taken their events. Before each request, it checks with
-    // the lease that this server still leads the pipeline.
-    let lease = Lease::new(&context.environment.neighbours, context.definition);
-    recipe.make = Arc::new(move |link| {
-        let schedule = schedule::Schedule::new(concurrency, retry.clone(), backoff.clone());
-        Ok(Box::new(Concurrent::new(Arc::clone(&endpoint), schedule, link, lease.clone())))
-    });
 }
 
 fn check_headers(stage: &HttpStage, check: &mut Check<'_>) {

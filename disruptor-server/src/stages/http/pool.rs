@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use std::{io, thread};
 
@@ -83,8 +83,10 @@ impl Pool {
 
     /// Starts another thread. Returns false if its memory can't be reserved.
     fn add_thread(&self, state: &mut State) -> io::Result<bool> {
-        let is_reserved = state.try_reserve_thread();
-        if !is_reserved {
+        // The first thread reserves nothing, so it is always allowed.
+        if state.threads > 0 && state.is_contended()
+            || !state.memory.try_resize(reserved_bytes(state.threads + 1))
+        {
             return Ok(false);
         }
         let shared = Arc::clone(&self.0);
@@ -137,15 +139,6 @@ impl State {
         is_dropped || (self.threads > 1 && self.is_contended())
     }
 
-    /// Reserves the memory for one more thread. Returns false if other stages are waiting for memory, or if
-    /// the budget has no room. The first thread reserves nothing, so it is always allowed.
-    fn try_reserve_thread(&mut self) -> bool {
-        if self.threads > 0 && self.is_contended() {
-            return false;
-        }
-        self.memory.try_resize(reserved_bytes(self.threads + 1))
-    }
-
     fn set_threads(&mut self, threads: usize) {
         self.threads = threads;
         self.memory.resize(reserved_bytes(threads));
@@ -169,8 +162,7 @@ impl Shared {
                 .unwrap_or_else(|_| Err(Failure::Attempt("the HTTP client panicked".to_owned()).into()));
             let mut state = lock(&self.state);
             // Only the first result has to wake the stage's supervisor, which then collects them all.
-            let is_first_result = state.results.is_empty();
-            let waker = if is_first_result { state.supervisor_waker.clone() } else { None };
+            let waker = if state.results.is_empty() { state.supervisor_waker.clone() } else { None };
             state.results.push((request.sequence, result));
             state.unfinished_requests -= 1;
             drop(state);
@@ -183,7 +175,9 @@ impl Shared {
 
     /// Waits for a request. Returns `None` if the calling thread must end.
     fn next_request(&self) -> Option<Arc<Request>> {
-        let mut state = self.wait_while_idle();
+        let keeps_waiting = |state: &mut State| state.requests.is_empty() && !state.must_end_idle_thread();
+        let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, keeps_waiting);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner).0;
         let request = state.requests.pop_front();
         if request.is_none() {
             // The thread was unused for too long, the pool is dropped, or other stages need the thread's
@@ -192,14 +186,5 @@ impl Shared {
             state.set_threads(other_threads);
         }
         request
-    }
-
-    /// Waits until a request is queued, the thread must end, or `IDLE_TIMEOUT` has passed. Returns the
-    /// locked state.
-    fn wait_while_idle(&self) -> MutexGuard<'_, State> {
-        let keeps_waiting = |state: &mut State| state.requests.is_empty() && !state.must_end_idle_thread();
-        let waited = self.has_request.wait_timeout_while(lock(&self.state), IDLE_TIMEOUT, keeps_waiting);
-        let (state, _timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-        state
     }
 }

@@ -44,23 +44,6 @@ pub(super) struct Schedule {
     is_probing: bool,
 }
 
-/// An event that may be sent now.
-#[derive(Clone, Copy)]
-enum Sendable {
-    /// The first event in `ready`.
-    New(Sequence),
-    /// The first event in `retries`.
-    Retry(Sequence),
-}
-
-impl Sendable {
-    fn sequence(self) -> Sequence {
-        match self {
-            Self::New(sequence) | Self::Retry(sequence) => sequence,
-        }
-    }
-}
-
 impl Schedule {
     pub(super) fn new(concurrency: usize, policy: Retry, backoff: Backoff) -> Self {
         Self {
@@ -116,21 +99,6 @@ impl Schedule {
         if self.failing.len() < MAX_FAILING_EVENTS { self.ready.first().copied() } else { None }
     }
 
-    /// Returns the event whose retry is first, if that retry is due.
-    fn due_retry(&self, now: Instant) -> Option<Sequence> {
-        let &(due, sequence) = self.retries.first()?;
-        if due <= now { Some(sequence) } else { None }
-    }
-
-    /// Chooses the event to send next.
-    fn next_sendable(&self, now: Instant) -> Option<Sendable> {
-        let retry = self.due_retry(now).map(Sendable::Retry);
-        let new = self.next_new().map(Sendable::New);
-        // A retry goes first, except while the stage probes whether the target is back. A new event is the
-        // better probe, because an event that has failed before may fail again even though the target is up.
-        if self.is_probing { new.or(retry) } else { retry.or(new) }
-    }
-
     /// Offers each event that may be sent now to `start`. If `start` returns true, the event counts as in
     /// flight. If it returns false, the event stays in the schedule, and no further event is offered.
     pub(super) fn dispatch(&mut self, now: Instant, mut start: impl FnMut(Sequence) -> bool) {
@@ -139,13 +107,16 @@ impl Schedule {
         }
         self.paused_until = None;
         while self.has_free_slot() {
-            let Some(next) = self.next_sendable(now) else { return };
-            if !start(next.sequence()) {
+            let retry = self.retries.first().filter(|(due, _)| *due <= now).map(|(_, sequence)| *sequence);
+            // A retry goes first, unless the request probes whether the target is up again.
+            let new = self.next_new().filter(|_| self.is_probing || retry.is_none());
+            if !new.or(retry).is_some_and(&mut start) {
                 return;
             }
-            match next {
-                Sendable::New(_) => _ = self.ready.pop_first(),
-                Sendable::Retry(_) => _ = self.retries.pop_first(),
+            if new.is_some() {
+                self.ready.pop_first();
+            } else {
+                self.retries.pop_first();
             }
             self.in_flight += 1;
         }
@@ -157,14 +128,8 @@ impl Schedule {
         if !self.has_free_slot() {
             return None;
         }
-        let due = if self.next_new().is_some() {
-            now
-        } else {
-            let &(first_retry_at, _) = self.retries.first()?;
-            first_retry_at
-        };
-        let pause_end = self.paused_until.unwrap_or(now);
-        Some(due.max(pause_end))
+        let due = if self.next_new().is_some() { now } else { self.retries.first()?.0 };
+        Some(due.max(self.paused_until.unwrap_or(now)))
     }
 
     /// Records the result of an event's request. A failed event gets a retry or becomes a dead letter, and a
@@ -221,7 +186,7 @@ impl Schedule {
         }
         let requested_delay = failure.min_delay();
         if !requested_delay.is_zero() {
-            self.pause_at_least_until(now + requested_delay);
+            self.paused_until = self.paused_until.max(Some(now + requested_delay));
         }
     }
 
@@ -229,19 +194,9 @@ impl Schedule {
     /// isn't the event's fault, and before that failure is recorded in `failing`.
     fn suggests_outage(&self, sequence: Sequence) -> bool {
         let is_first_failure = !self.failing.contains_key(&sequence);
-        if is_first_failure {
-            return true;
-        }
         // This event has failed before, so the target may be refusing only this event. Assume an outage only
         // if one is still suspected from an earlier failure (`is_probing`), and other events are failing too.
-        let are_others_failing = self.failing.len() > 1;
-        self.is_probing && are_others_failing
-    }
-
-    fn pause_at_least_until(&mut self, until: Instant) {
-        if self.paused_until.is_none_or(|current| current < until) {
-            self.paused_until = Some(until);
-        }
+        is_first_failure || self.is_probing && self.failing.len() > 1
     }
 
     /// Forgets an event that was delivered or has become a dead letter, and makes the next event of the same
@@ -249,8 +204,7 @@ impl Schedule {
     fn finish(&mut self, sequence: Sequence) {
         self.failing.remove(&sequence);
         let Some(key) = self.key_of_event.remove(&sequence) else { return };
-        let next_of_key = self.queued_by_key.get_mut(&key).and_then(VecDeque::pop_front);
-        if let Some(next) = next_of_key {
+        if let Some(next) = self.queued_by_key.get_mut(&key).and_then(VecDeque::pop_front) {
             self.ready.insert(next);
         } else {
             self.queued_by_key.remove(&key);

@@ -47,18 +47,6 @@ impl Serial {
             uncounted_attempt: None,
         }
     }
-
-    /// Sends `self.body`, which holds these `events`.
-    fn send_body(&mut self, events: Events, headers: &EventHeaders) -> Result<(), Failure> {
-        let sent = self.endpoint.send(&mut self.client, headers, &self.body);
-        let Err(FailedRequest { failure, counts_twice }) = sent else { return Ok(()) };
-        // `send` may have tried twice, with the connection breaking both times. That is two failed attempts,
-        // but the returned error counts as only one. So keep the failure for the next `finish` to return.
-        if counts_twice {
-            self.uncounted_attempt = Some(Uncounted { events, failure: failure.clone() });
-        }
-        Err(failure)
-    }
 }
 
 impl Handler for Serial {
@@ -104,12 +92,18 @@ impl Handler for Serial {
         };
         // The previous `finish` may have failed twice to send these events, but its error counted as only one
         // attempt. If so, report the second failure now, without sending anything.
-        let uncounted = self.uncounted_attempt.take();
-        if let Some(uncounted) = uncounted
+        if let Some(uncounted) = self.uncounted_attempt.take()
             && uncounted.events == events
         {
             return Err(uncounted.failure);
         }
-        self.send_body(events, &headers)
+        let sent = self.endpoint.send(&mut self.client, &headers, &self.body);
+        let Err(FailedRequest { failure, counts_twice }) = sent else { return Ok(()) };
+        // `send` may have tried twice, with the connection breaking both times. That is two failed attempts,
+        // but the returned error counts as only one. So keep the failure for the next `finish` to return.
+        if counts_twice {
+            self.uncounted_attempt = Some(Uncounted { events, failure: failure.clone() });
+        }
+        Err(failure)
     }
 }

@@ -130,7 +130,9 @@ impl Client {
         timeout: Duration,
     ) -> io::Result<Self> {
         let socket = open_socket(addresses, timeout)?;
-        let info = read_info(&socket)?;
+        let line = read_line(&mut BufReader::new(&socket))?;
+        let info = line.strip_prefix("INFO").and_then(|json| serde_json::from_str::<Info>(json).ok());
+        let info = info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))?;
         if !info.headers {
             return Err(io::Error::other("it doesn't support headers; use nats-server 2.2 or later"));
         }
@@ -187,12 +189,8 @@ impl Client {
         // The server handles operations in order, so an `-ERR` for any of them arrives before the `PONG`.
         self.pending.extend_from_slice(b"PING\r\n");
         self.send_queued()?;
-        loop {
-            match self.receive()? {
-                Received::Pong => return Ok(()),
-                Received::Reply(_) => {}
-            }
-        }
+        while let Received::Reply(_) = self.receive()? {}
+        Ok(())
     }
 
     /// Sends the queued operations, and starts the timeout for [`receive`](Self::receive).
@@ -248,15 +246,6 @@ fn open_socket(addresses: &[SocketAddr], timeout: Duration) -> io::Result<TcpStr
     socket.set_read_timeout(Some(timeout))?;
     socket.set_write_timeout(Some(timeout))?;
     Ok(socket)
-}
-
-/// Reads the `INFO` with which a server greets a new connection.
-fn read_info(socket: &TcpStream) -> io::Result<Info> {
-    // A temporary `BufReader` can't swallow any bytes here, because the server sends nothing after `INFO`
-    // until the client has written.
-    let line = read_line(&mut BufReader::new(socket))?;
-    let info = line.strip_prefix("INFO").and_then(|json| serde_json::from_str::<Info>(json).ok());
-    info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))
 }
 
 /// Reads a line, with its line break. Fails if it is longer than `MAX_READ_BYTES`.

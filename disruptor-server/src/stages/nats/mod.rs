@@ -257,9 +257,8 @@ impl Nats {
             return self.publish_to_jetstream(client);
         }
         // Plain NATS sends no acks. The pong for a ping after the messages shows that it has accepted them.
-        let no_reply = "";
         for message in &self.messages {
-            client.queue_message(&self.stage.subject, no_reply, &message.headers, &message.data);
+            client.queue_message(&self.stage.subject, "", &message.headers, &message.data);
         }
         client.send_and_await_pong().map_err(|error| self.io_failure("publish to", &error))
     }
@@ -267,52 +266,41 @@ impl Nats {
     /// Publishes the batch, and waits for JetStream's acks. After a failure, this remembers the messages that
     /// were stored, so that the retry leaves them out.
     fn publish_to_jetstream(&mut self, client: &mut Client) -> Result<(), Failure> {
-        let mut unconfirmed = self.queue_requests(client);
-        let result = self.send_and_await_acks(client, &mut unconfirmed);
-        if result.is_err() {
-            self.remember_stored(unconfirmed);
-        }
-        result
-    }
-
-    /// Queues the batch's messages in the client. Each message gets a number, and asks for its ack on a reply
-    /// subject that ends in that number. Returns a map from each number to the sequence of its event.
-    fn queue_requests(&mut self, client: &mut Client) -> Unconfirmed {
         // Each attempt uses new reply numbers, so that a late ack can't confirm the wrong message.
+        // Each message asks for its ack on a reply subject that ends in its number.
         let numbers = self.next_reply_number..self.next_reply_number + self.messages.len() as u64;
         self.next_reply_number = numbers.end;
         for (number, message) in numbers.clone().zip(&self.messages) {
             let reply = format!("{}{number}", self.reply_prefix);
             client.queue_message(&self.stage.subject, &reply, &message.headers, &message.data);
         }
-        numbers.zip(self.messages.iter().map(|message| message.sequence)).collect()
-    }
-
-    /// After a failed batch, notes the events that JetStream has confirmed, so that the retry skips them.
-    fn remember_stored(&mut self, unconfirmed: Unconfirmed) {
-        let unconfirmed: BTreeSet<_> = unconfirmed.into_values().collect();
-        let sequences = self.messages.iter().map(|message| message.sequence);
-        self.stored_by_failed_batches.extend(sequences.filter(|sequence| !unconfirmed.contains(sequence)));
+        let mut unconfirmed: Unconfirmed =
+            numbers.zip(self.messages.iter().map(|message| message.sequence)).collect();
+        let result = self.send_and_await_acks(client, &mut unconfirmed);
+        if result.is_err() {
+            // Note the events that JetStream has confirmed, so that the retry skips them.
+            let unconfirmed: BTreeSet<_> = unconfirmed.into_values().collect();
+            let sequences = self.messages.iter().map(|message| message.sequence);
+            self.stored_by_failed_batches
+                .extend(sequences.filter(|sequence| !unconfirmed.contains(sequence)));
+        }
+        result
     }
 
     /// Sends the queued messages, and waits for JetStream's reply to each. Every stored message is removed
     /// from `unconfirmed`. If JetStream refuses any messages, this fails with the first refusal.
     fn send_and_await_acks(&self, client: &mut Client, unconfirmed: &mut Unconfirmed) -> Result<(), Failure> {
         client.send_queued().map_err(|error| self.jetstream_io_failure(&error))?;
-        let mut first_refusal: Option<Failure> = None;
+        let mut first_refusal = None;
         // JetStream replies once to each message.
         for _ in 0..unconfirmed.len() {
             let (number, ack) = self.next_ack(client, unconfirmed)?;
             match ack {
                 Ack::Stored { .. } => _ = unconfirmed.remove(&number),
-                Ack::Refused { error } if first_refusal.is_none() => first_refusal = Some(error.to_failure()),
-                Ack::Refused { .. } => {}
+                Ack::Refused { error } => _ = first_refusal.get_or_insert(error),
             }
         }
-        match first_refusal {
-            Some(failure) => Err(failure),
-            None => Ok(()),
-        }
+        first_refusal.map_or(Ok(()), |refusal| Err(refusal.to_failure()))
     }
 
     /// Waits for JetStream's next reply to one of the `unconfirmed` messages. Returns that message's number,
@@ -321,10 +309,8 @@ impl Nats {
         loop {
             let received = client.receive().map_err(|error| self.jetstream_io_failure(&error))?;
             let Received::Reply(reply) = received else { continue };
-            let Some(number) = self.reply_number(&reply.subject) else { continue };
-            if !unconfirmed.contains_key(&number) {
-                continue;
-            }
+            let number = reply.subject.strip_prefix(&self.reply_prefix).and_then(|it| it.parse().ok());
+            let Some(number) = number.filter(|it| unconfirmed.contains_key(it)) else { continue };
             if reply.has_no_responders {
                 return Err(Failure::Wait(format!(
                     "no JetStream stream listens on the subject `{}`: create one, or set `jetstream: false`",
@@ -340,11 +326,6 @@ impl Nats {
 
     fn jetstream_io_failure(&self, error: &io::Error) -> Failure {
         self.io_failure("publish to JetStream on", error)
-    }
-
-    /// Returns the number in one of this stage's reply subjects, or `None` for any other subject.
-    fn reply_number(&self, subject: &str) -> Option<u64> {
-        subject.strip_prefix(&self.reply_prefix)?.parse().ok()
     }
 }
 
