@@ -10,7 +10,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use client::{Json, Response, begin, read_head};
+use client::{Json, Requests, Response, begin, local, new_directory, read_head};
 use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
 use disruptor_server::{ClusterSettings, Role, Server, Token};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ fn start(scratch: &Path, node: &str, seed: Option<u16>) -> (Server, u16) {
         seeds: seed.map(|port| format!("127.0.0.1:{port}")).into_iter().collect(),
         ..ClusterSettings::default()
     };
-    let server = Server::builder().bind("127.0.0.1:0").data(scratch.join(node)).cluster(settings);
+    let server = local(scratch.join(node)).cluster(settings);
     (server.stage("count", Count::default).start().expect("started"), gossip)
 }
 
@@ -60,15 +60,24 @@ fn call(server: SocketAddr, request: &str, headers: &[&str], body: &str) -> Resp
     begin(server, request, headers, body.as_bytes()).end()
 }
 
+fn lines(numbers: std::ops::Range<usize>) -> String {
+    numbers.map(|n| format!("{n:>40}\n")).collect()
+}
+
 /// Waits until the cluster, as this server sees it, satisfies `check`.
 fn wait(server: SocketAddr, check: impl Fn(&Value) -> bool) {
+    poll("the cluster", || server.get("/api/v1/cluster").expect(200), check);
+}
+
+/// Repeats a request until its response passes a check, and returns that response.
+fn poll(what: &str, request: impl Fn() -> Response, check: impl Fn(&Value) -> bool) -> Value {
     let mut patience = Patience::default();
     loop {
-        let cluster = call(server, "GET /api/v1/cluster", &[], "").expect(200).json();
-        if check(&cluster) {
-            return;
+        let found = request().json();
+        if check(&found) {
+            return found;
         }
-        patience.check(&cluster.to_string());
+        patience.check(&format!("{what}: {found}"));
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -88,7 +97,7 @@ fn promote_among_three(leader: SocketAddr, name: &str, observer: SocketAddr) {
 #[test]
 fn pipelines_have_copies_that_take_over() {
     within("pipelines have copies that take over", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (first, gossip) = start(scratch.path(), "a", None);
         let (second, seed) = start(scratch.path(), "b", Some(gossip));
         let (third, _) = start(scratch.path(), "c", Some(gossip));
@@ -140,7 +149,8 @@ fn pipelines_have_copies_that_take_over() {
         let end = follower.end().expect(200);
         wait(first.address(), |cluster| cluster["pipelines"].as_array().is_some_and(Vec::is_empty));
         if end.body.is_empty() {
-            // The replica has closed with its log, before its server heard why. The reader learns it on resuming.
+            // The replica has closed with its log, before its server heard why. The reader learns it on
+            // resuming.
             let status = resume(&last).status;
             assert!(matches!(status, 404 | 410), "{status}");
         } else {
@@ -159,13 +169,13 @@ fn pipelines_have_copies_that_take_over() {
 #[test]
 fn the_state_and_the_counts_of_a_custom_stage_survive_failovers() {
     within("the state and the counts of a custom stage survive failovers", || {
-        let pair = Pair::started(|_, _| {});
+        let pair = Pair::plain();
         pair.create(A, json!({"name": "orders", "flow": "< count >"}));
         let stage = |node| pair.get(node, ORDERS).json()["status"]["stages"][0].clone();
         for (events, leader) in (1..).zip([A, B, A, B]) {
             until("the server has the pipeline", || stage(leader)["position"] == events - 1);
             pair.promote(leader, "orders");
-            let outcome = pair.call(leader, &format!("{PUBLISH}?until=count"), &[], "{}").expect(200).json();
+            let outcome = pair.outcome(leader, "count", "{}");
             assert_eq!(outcome["reason"], events.to_string(), "{outcome}");
             assert_eq!(stage(leader)["counts"]["rejected"], events);
         }
@@ -183,7 +193,7 @@ fn a_replicated_pipeline_goes_idle_on_every_server_and_wakes_on_the_next_leader(
         };
         for (events, leader) in (1..).zip([A, A, B, B, A]) {
             pair.promote(leader, "orders");
-            let outcome = pair.call(leader, &format!("{PUBLISH}?until=count"), &[], "7").expect(200).json();
+            let outcome = pair.outcome(leader, "count", "7");
             assert_eq!(outcome["reason"], events.to_string(), "{outcome}");
             for node in [A, B] {
                 assert_eq!(pair.data(node, "orders", events), vec![json!(7); events]);
@@ -197,10 +207,9 @@ fn a_replicated_pipeline_goes_idle_on_every_server_and_wakes_on_the_next_leader(
 #[test]
 fn an_edit_through_a_standby_succeeds_only_once_the_leader_uses_it() {
     within("an edit with a busy leader", || {
-        let pair = Pair::started(|_, config| config["server"]["cluster"]["balance"] = false.into());
-        pair.create(A, json!({"name": "orders"}));
+        let pair = Pair::with_orders(|config| config["server"]["cluster"]["balance"] = false.into());
         let edited = json!({"name": "orders", "consistency": "quorum", "flow": "< count >"}).to_string();
-        let edit = || pair.call(B, &format!("PUT {ORDERS}"), &[], &edited);
+        let edit = || pair.orders(B, "PUT", "", &edited);
         pair.while_busy(A, || {
             let refusal = edit().expect(503);
             assert!(refusal.text().contains("may not use it yet"), "{}", refusal.text());
@@ -217,7 +226,7 @@ fn a_new_leader_that_has_missed_an_edit_runs_no_removed_stage() {
         pair.create(A, json!({"name": "orders", "flow": "< count >"}));
         let edited = json!({"name": "orders", "consistency": "quorum"}).to_string();
         pair.while_busy(B, || {
-            until("the edit succeeds", || pair.call(A, &format!("PUT {ORDERS}"), &[], &edited).status == 200);
+            until("the edit succeeds", || pair.orders(A, "PUT", "", &edited).status == 200);
             pair.promote(B, "orders");
             until("an event is accepted", || {
                 pair.call(B, PUBLISH, &["Idempotency-Key: 1"], "1").status == 200
@@ -251,7 +260,7 @@ const PUBLISH: &str = "POST /api/v1/disruptor/orders/events";
 impl Pair {
     /// Starts neither of the two servers.
     fn new() -> Self {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (secret, token) = Token::generate("admin", Role::Admin).expect("a token");
         let admin = format!("Authorization: Bearer {secret}");
         Self { servers: [None, None], gossip: [free_port(), free_port()], admin, token, scratch }
@@ -277,7 +286,7 @@ impl Pair {
     }
 
     fn start(&mut self, node: usize, change: impl FnOnce(&mut Value)) {
-        let builder = Server::builder().bind("127.0.0.1:0").data(self.scratch.path().join(NODES[node]));
+        let builder = local(self.scratch.path().join(NODES[node]));
         let builder = builder.stage("count", Count::default);
         self.servers[node] = Some(builder.config(self.configure(node, change)).start().expect("started"));
     }
@@ -302,15 +311,7 @@ impl Pair {
 
     /// Waits until the JSON response from `path` satisfies `check`.
     fn wait(&self, node: usize, path: &str, check: impl Fn(&Value) -> bool) {
-        let mut patience = Patience::default();
-        loop {
-            let found = self.get(node, path).json();
-            if check(&found) {
-                return;
-            }
-            patience.check(&format!("{path} at {}: {found}", NODES[node]));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        poll(&format!("{path} at {}", NODES[node]), || self.get(node, path), check);
     }
 
     /// Creates a `quorum` pipeline that this server leads.
@@ -362,6 +363,57 @@ impl Pair {
     fn has_alert(&self, node: usize, kind: &str) -> bool {
         let alerts = self.get(node, "/api/v1/alerts").expect(200).json();
         alerts.as_array().expect("a list").iter().any(|alert| alert["kind"] == kind)
+    }
+
+    /// Starts both servers with the same change to their configs, and lets `A` create and lead `orders`.
+    fn with_orders(change: impl Fn(&mut Value)) -> Self {
+        let pair = Self::started(|_, config| change(config));
+        pair.create(A, json!({"name": "orders"}));
+        pair
+    }
+
+    /// Lets `A` create and lead `orders` with a file input.
+    fn follow(&self, path: &Path) {
+        self.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": path}}}}));
+    }
+
+    fn plain() -> Self {
+        Self::started(|_, _| {})
+    }
+
+    fn start_both(&mut self) {
+        [A, B].into_iter().for_each(|node| self.start(node, |_| {}));
+    }
+
+    fn stop_both(&mut self) {
+        [A, B].into_iter().for_each(|node| self.stop(node));
+    }
+
+    fn publish(&self, node: usize, body: &str) -> Response {
+        self.call(node, PUBLISH, &[], body)
+    }
+
+    /// Calls a route of the pipeline `orders`.
+    fn orders(&self, node: usize, method: &str, path: &str, body: &str) -> Response {
+        self.call(node, &format!("{method} {ORDERS}{path}"), &[], body)
+    }
+
+    /// Publishes to `orders`, and returns what a stage has made of the event.
+    fn outcome(&self, node: usize, stage: &str, body: &str) -> Value {
+        self.orders(node, "POST", &format!("/events?until={stage}"), body).expect(200).json()
+    }
+
+    /// Starts a pair in which `A` leads `orders`, but advertises the URL of the returned listener.
+    fn with_false_leader() -> (Self, TcpListener, String) {
+        let leader = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let url = format!("http://{}", leader.local_addr().expect("an address"));
+        let pair = Self::started(|node, config| {
+            if node == A {
+                config["server"]["cluster"]["url"] = json!(url);
+            }
+        });
+        pair.create(A, json!({"name": "orders"}));
+        (pair, leader, url)
     }
 }
 
@@ -416,8 +468,8 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
         pair.wait(A, "/api/v1/cluster", |it| it["members"].as_array().is_some_and(|all| all.len() == 2));
         pair.configure(A, |config| config["server"]["limits"] = json!({"requests_per_second": 0}));
         pair.server(A).reload().expect("reloaded");
-        pair.call(A, PUBLISH, &[], "4").expect(429);
-        pair.call(B, PUBLISH, &[], "4").expect(200);
+        pair.publish(A, "4").expect(429);
+        pair.publish(B, "4").expect(200);
     });
 }
 
@@ -425,10 +477,9 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
 fn a_standby_ends_a_forwarded_request_whose_token_it_has_revoked() {
     within("a standby ends a forwarded request", || {
         let (secret, token) = Token::generate("writer", Role::Write).expect("a token");
-        let pair = Pair::started(|_, config| {
+        let pair = Pair::with_orders(|config| {
             config["server"]["tokens"].as_array_mut().expect("a list").push(json!(token));
         });
-        pair.create(A, json!({"name": "orders"}));
         let mut stream = TcpStream::connect(pair.server(B).address()).expect("connected");
         let head = format!("Authorization: Bearer {secret}\r\nTransfer-Encoding: chunked");
         let lines = "Accept: application/x-ndjson\r\n\r\n2\r\n1\n\r\n";
@@ -448,21 +499,14 @@ fn a_standby_ends_a_forwarded_request_whose_token_it_has_revoked() {
 #[test]
 fn a_standby_tells_whether_a_failed_request_may_have_reached_the_leader() {
     within("a standby tells whether a failed request may have reached the leader", || {
-        let leader = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let url = format!("http://{}", leader.local_addr().expect("an address"));
-        let pair = Pair::started(|node, config| {
-            if node == A {
-                config["server"]["cluster"]["url"] = json!(url);
-            }
-        });
-        pair.create(A, json!({"name": "orders"}));
+        let (pair, leader, _) = Pair::with_false_leader();
         let accept = || {
             let (mut connection, _) = leader.accept().expect("a connection");
             connection.read_exact(&mut [0; 4]).expect("a request");
             connection
         };
         std::thread::scope(|scope| {
-            let publish = || scope.spawn(|| pair.call(B, PUBLISH, &[], "1"));
+            let publish = || scope.spawn(|| pair.publish(B, "1"));
             let broken = publish();
             drop(accept());
             broken.join().expect("answered").expect(502);
@@ -475,22 +519,15 @@ fn a_standby_tells_whether_a_failed_request_may_have_reached_the_leader() {
         });
         pair.promote(A, "orders");
         drop(leader);
-        assert_eq!(pair.call(B, PUBLISH, &[], "1").expect(503).header("retry-after"), Some("1"));
+        assert_eq!(pair.publish(B, "1").expect(503).header("retry-after"), Some("1"));
     });
 }
 
 #[test]
 fn a_standby_raises_an_alert_while_it_cannot_call_its_leader() {
     within("a standby raises an alert while it cannot call its leader", || {
-        let leader = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let url = format!("http://{}", leader.local_addr().expect("an address"));
-        let pair = Pair::started(|node, config| {
-            if node == A {
-                config["server"]["cluster"]["url"] = json!(url);
-            }
-        });
-        pair.create(A, json!({"name": "orders"}));
-        let alerts = |node| pair.call(node, "GET /api/v1/alerts", &[], "").expect(200).text().to_string();
+        let (pair, leader, url) = Pair::with_false_leader();
+        let alerts = |node| pair.get(node, "/api/v1/alerts").expect(200).text().to_string();
         assert!(alerts(B).contains(&format!("at {url}: no response")), "{}", alerts(B));
         drop(leader);
         assert!(alerts(B).contains(&format!("at {url}: Connection refused")), "{}", alerts(B));
@@ -505,9 +542,8 @@ fn a_standby_raises_an_alert_while_it_cannot_call_its_leader() {
 fn a_standby_raises_an_alert_if_its_leader_has_the_same_url() {
     within("a standby raises an alert if its leader has the same URL", || {
         let url = format!("http://127.0.0.1:{}", testkit::free_port());
-        let pair = Pair::started(|_, config| config["server"]["cluster"]["url"] = json!(url));
-        pair.create(A, json!({"name": "orders"}));
-        let alerts = pair.call(B, "GET /api/v1/alerts", &[], "").expect(200);
+        let pair = Pair::with_orders(|config| config["server"]["cluster"]["url"] = json!(url));
+        let alerts = pair.get(B, "/api/v1/alerts").expect(200);
         assert!(alerts.text().contains("this server has the same URL"), "{}", alerts.text());
     });
 }
@@ -515,8 +551,7 @@ fn a_standby_raises_an_alert_if_its_leader_has_the_same_url() {
 #[test]
 fn a_standby_redirects_if_its_setting_says_so() {
     within("a standby redirects if its setting says so", || {
-        let pair = Pair::started(|_, config| config["server"]["cluster"]["redirect"] = true.into());
-        pair.create(A, json!({"name": "orders"}));
+        let pair = Pair::with_orders(|config| config["server"]["cluster"]["redirect"] = true.into());
         let redirect = pair.call(B, &format!("{PUBLISH}?key=k"), &[], "1").expect(307);
         let address = format!("http://{}{ORDERS}/events?key=k", pair.server(A).address());
         assert_eq!(redirect.header("location"), Some(&*address));
@@ -561,18 +596,18 @@ fn a_leader_with_https_is_trusted_through_its_private_authority() {
         pair.start(B, |config| config["server"]["cluster"]["ca_file"] = json!(ca_file));
         pair.wait(B, "/api/v1/cluster", |cluster| cluster["pipelines"][0]["leader"] == "a");
 
-        let refused = pair.call(B, PUBLISH, &[], "1").expect(503);
+        let refused = pair.publish(B, "1").expect(503);
         assert!(refused.text().contains("server.cluster.ca_file"), "{}", refused.text());
         write("ca.pem", right.pem());
         pair.server(B).reload().expect("reloaded");
-        assert_eq!(pair.call(B, PUBLISH, &[], "1").expect(200).json()["sequence"], 0);
+        assert_eq!(pair.publish(B, "1").expect(200).json()["sequence"], 0);
     });
 }
 
 #[test]
 fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
     within("batches and routes reach the pipelines of other leaders once", || {
-        let pair = Pair::started(|_, _| {});
+        let pair = Pair::plain();
         pair.create(B, json!({"name": "total"}));
         pair.create(B, json!({"name": "audit", "max_event": "1 KiB"}));
         pair.create(A, json!({"name": "orders", "stages": {"collect": {"route": {"to": "total"}}}}));
@@ -601,7 +636,7 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
         let mut expected = vec![json!(0)];
         for (node, name) in [(B, "total"), (A, "total"), (B, "orders")] {
             let events: Vec<_> = (0..4).map(|n| json!([expected.len() + n, "x".repeat(300_000)])).collect();
-            pair.call(A, PUBLISH, &[], &json!(events).to_string()).expect(200);
+            pair.publish(A, &json!(events).to_string()).expect(200);
             expected.extend(events);
             pair.promote(node, name);
         }
@@ -617,19 +652,19 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
 #[test]
 fn stopped_stages_and_settled_letters_survive_a_handover_and_a_restart() {
     within("stopped stages and settled letters survive a handover and a restart", || {
-        let mut pair = Pair::started(|_, _| {});
+        let mut pair = Pair::plain();
         pair.create(A, json!({"name": "orders", "stages": {"double": {"map": ". * 2"}}}));
         for _ in 0..3 {
-            pair.call(B, &format!("{PUBLISH}?until=double"), &[], "{}").expect(200);
+            pair.outcome(B, "double", "{}");
         }
         pair.get(B, &format!("{ORDERS}/health")).expect(200);
         assert!(!pair.has_alert(B, "stopped"));
         let resend = format!("POST {ORDERS}/dead/0");
         assert_eq!(pair.call(B, &resend, &[], "21").expect(200).json()["sequence"], 3);
-        pair.call(B, &format!("DELETE {ORDERS}/dead/1"), &[], "").expect(204);
+        pair.orders(B, "DELETE", "/dead/1", "").expect(204);
         pair.wait(B, ORDERS, |it| it["status"]["stages"][0]["position"] == 4);
-        pair.call(B, &format!("POST {ORDERS}/stop"), &[], "").expect(200);
-        pair.call(B, PUBLISH, &[], "5").expect(200);
+        pair.orders(B, "POST", "/stop", "").expect(200);
+        pair.publish(B, "5").expect(200);
 
         let is_as_before = |pair: &Pair| {
             for node in [A, B] {
@@ -642,16 +677,16 @@ fn stopped_stages_and_settled_letters_survive_a_handover_and_a_restart() {
         };
         pair.promote(B, "orders");
         is_as_before(&pair);
-        [A, B].into_iter().for_each(|node| pair.stop(node));
-        [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
+        pair.stop_both();
+        pair.start_both();
         pair.promote(A, "orders");
         is_as_before(&pair);
 
-        pair.call(B, &format!("DELETE {ORDERS}/dead/2"), &[], "").expect(204);
+        pair.orders(B, "DELETE", "/dead/2", "").expect(204);
         until("no server has an alert", || [A, B].iter().all(|node| !pair.has_alert(*node, "dead_letters")));
-        pair.call(B, &format!("POST {ORDERS}/start"), &[], "").expect(200);
+        pair.orders(B, "POST", "/start", "").expect(200);
         pair.promote(B, "orders");
-        let outcome = pair.call(A, &format!("{PUBLISH}?until=double"), &[], "6").expect(200).json();
+        let outcome = pair.outcome(A, "double", "6");
         assert_eq!(outcome["outcome"], "handled");
     });
 }
@@ -659,9 +694,9 @@ fn stopped_stages_and_settled_letters_survive_a_handover_and_a_restart() {
 #[test]
 fn the_next_leader_resumes_a_file_input() {
     within("the next leader resumes a file input", || {
-        let pair = Pair::started(|_, _| {});
+        let pair = Pair::plain();
         let log = pair.scratch.path().join("orders.log");
-        pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": log}}}}));
+        pair.follow(&log);
         let line = |number: usize| std::fs::write(&log, format!("{{\"n\":{number}}}\n")).expect("written");
         line(0);
         // Without the stored positions, a new leader would assume that each rotated file predates the input.
@@ -679,24 +714,23 @@ fn the_next_leader_resumes_a_file_input() {
 
 #[test]
 fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
-    let lines = |numbers: std::ops::Range<usize>| numbers.map(|n| format!("{n:>40}\n")).collect::<String>();
     for copy in ["replaced", "cloned", "rotated", "rotated and tiny", "another"] {
         within("a new leader has another copy of a file", move || {
-            let mut pair = Pair::started(|_, _| {});
+            let mut pair = Pair::plain();
             let log = pair.scratch.path().join("orders.log");
             let write = |text: String| std::fs::write(&log, text).expect("written");
             let is_rotated = copy.starts_with("rotated");
             // Five lines are less than the head by which a file is known.
             let copied = if copy.ends_with("tiny") { 5 } else { 50 };
             write(lines(0..100));
-            pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": log}}}}));
+            pair.follow(&log);
             pair.data(B, "orders", 100);
             if is_rotated {
                 std::fs::rename(&log, log.with_extension("log.1")).expect("rotated");
                 write(lines(100..105));
                 pair.data(B, "orders", 105);
             }
-            [A, B].into_iter().for_each(|node| pair.stop(node));
+            pair.stop_both();
 
             // The files become those of another machine. A cloned disk has even the same inodes.
             if copy != "cloned" {
@@ -706,7 +740,7 @@ fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
                 std::fs::remove_file(log.with_extension("log.1")).expect("removed");
             }
             write(lines(if copy == "another" { 100..110 } else { 0..copied }));
-            [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
+            pair.start_both();
             if copy != "another" {
                 pair.wait(A, "/api/v1/alerts", |it| it.to_string().contains("the former leader had"));
                 let mut file = std::fs::File::options().append(true).open(&log).expect("opened");
@@ -726,7 +760,7 @@ fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
 #[test]
 fn a_new_leader_reads_a_small_csv_file_that_shares_only_its_header_with_a_removed_one() {
     within("a rotation during a change of leader", || {
-        let mut pair = Pair::started(|_, _| {});
+        let mut pair = Pair::plain();
         let log = pair.scratch.path().join("orders.csv");
         let write = |numbers: std::ops::Range<usize>| {
             let rows: String = numbers.map(|n| format!("{n},{}\n", "x".repeat(40))).collect();
@@ -734,16 +768,16 @@ fn a_new_leader_reads_a_small_csv_file_that_shares_only_its_header_with_a_remove
         };
         let rotate = || std::fs::rename(&log, log.with_extension("csv.1")).expect("rotated");
         write(0..100);
-        pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": log}}}}));
+        pair.follow(&log);
         pair.data(B, "orders", 100);
         rotate();
         write(100..200);
         pair.data(B, "orders", 200);
-        [A, B].into_iter().for_each(|node| pair.stop(node));
+        pair.stop_both();
 
         rotate();
         write(200..203);
-        [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
+        pair.start_both();
         let numbers: Vec<_> = pair.data(A, "orders", 203).iter().map(|row| row["n"].clone()).collect();
         assert_eq!(numbers, Vec::from_iter(0..203));
     });
@@ -752,22 +786,20 @@ fn a_new_leader_reads_a_small_csv_file_that_shares_only_its_header_with_a_remove
 #[test]
 fn a_leader_that_lacks_a_file_of_a_pattern_says_so_and_the_next_one_waits_for_its_short_copy() {
     within("two new leaders lack a file", || {
-        let lines =
-            |numbers: std::ops::Range<usize>| numbers.map(|n| format!("{n:>40}\n")).collect::<String>();
-        let mut pair = Pair::started(|_, _| {});
+        let mut pair = Pair::plain();
         let log = pair.scratch.path().join("orders-1.log");
         std::fs::write(&log, lines(0..100)).expect("written");
         let pattern = pair.scratch.path().join("orders-*.log");
-        pair.create(A, json!({"name": "orders", "inputs": {"log": {"file": {"path": pattern}}}}));
+        pair.follow(&pattern);
         pair.data(B, "orders", 100);
 
         for (text, alert) in
             [(None, "is missing on this server"), (Some(lines(0..50)), "the former leader had")]
         {
-            [A, B].into_iter().for_each(|node| pair.stop(node));
+            pair.stop_both();
             text.map_or_else(|| std::fs::remove_file(&log), |text| std::fs::write(&log, text))
                 .expect("changed");
-            [A, B].into_iter().for_each(|node| pair.start(node, |_| {}));
+            pair.start_both();
             pair.wait(A, "/api/v1/alerts", |it| it.to_string().contains(alert));
         }
         let mut file = std::fs::File::options().append(true).open(&log).expect("opened");
@@ -779,9 +811,8 @@ fn a_leader_that_lacks_a_file_of_a_pattern_says_so_and_the_next_one_waits_for_it
 #[test]
 fn health_states_metrics_and_alerts_agree_without_a_majority() {
     within("health, states, metrics and alerts agree without a majority", || {
-        let mut pair = Pair::started(|_, _| {});
-        pair.create(A, json!({"name": "orders"}));
-        pair.call(A, PUBLISH, &[], "1").expect(200);
+        let mut pair = Pair::with_orders(|_| {});
+        pair.publish(A, "1").expect(200);
         // The servers are listed in the order in which they joined.
         let both = [json!(["a", "b"]), json!(["b", "a"])];
         pair.wait(A, "/api/v1/cluster", |cluster| both.contains(&cluster["pipelines"][0]["voters"]));
@@ -806,14 +837,14 @@ fn health_states_metrics_and_alerts_agree_without_a_majority() {
         assert!(list.as_array().expect("a list").iter().all(|it| it["state"] == "unavailable"), "{list}");
         assert_eq!(metric(&pair, A, "pipeline_available"), Some(0));
         assert!(pair.has_alert(A, "replication"));
-        assert_eq!(pair.call(A, PUBLISH, &[], "2").expect(503).header("retry-after"), Some("1"));
+        assert_eq!(pair.publish(A, "2").expect(503).header("retry-after"), Some("1"));
     });
 }
 
 #[test]
 fn servers_of_a_cluster_start_stop_and_are_dropped_inside_a_runtime() {
     within("servers of a cluster start, stop and are dropped inside a runtime", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
             let (first, gossip) = start(scratch.path(), "a", None);
             let (second, _) = start(scratch.path(), "b", Some(gossip));
@@ -869,7 +900,7 @@ fn scopes_and_tickets_apply_on_every_server_and_after_a_failover() {
 #[test]
 fn conditions_and_attributes_work_through_a_standby_and_after_a_failover() {
     within("conditions survive a failover", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (first, gossip) = start(scratch.path(), "a", None);
         let (second, _) = start(scratch.path(), "b", Some(gossip));
         let _third = start(scratch.path(), "c", Some(gossip));

@@ -57,9 +57,7 @@ fn requests_and_events_reach_the_collector_with_their_trace() {
         let (head, body) = batches.recv_timeout(LONG).expect("it comes");
         assert!(head.starts_with("POST /v1/traces "), "{head}");
         let has = |bytes: &[u8]| body.windows(bytes.len()).any(|part| part == bytes);
-        let id: Vec<u8> = (0..16)
-            .map(|at| u8::from_str_radix(&trace[2 * at..2 * at + 2], 16).expect("hexadecimal"))
-            .collect();
+        let id = hex::decode(trace).expect("hexadecimal");
         assert!(has(b"request") && has(b"/api/v1/disruptor/orders/events") && has(&id));
         assert!(has(b"handle") && has(b"basket-7"), "the stage has a span, too");
         assert!(!has(b"until=check"), "the query isn't sent");

@@ -46,10 +46,9 @@ fn forge(journal: &Path, old: &str, new: &str) {
 #[test]
 fn replicas_with_different_events_raise_a_critical_alert() {
     within("replicas with different events raise a critical alert", || {
-        let mut pair = Pair::started(|_, config| scrub_often(config));
-        pair.create(A, json!({"name": "orders"}));
+        let mut pair = Pair::with_orders(scrub_often);
         for amount in 1..4 {
-            pair.call(A, PUBLISH, &[], &json!({"amount": amount}).to_string()).expect(200);
+            pair.publish(A, &json!({"amount": amount}).to_string()).expect(200);
         }
         pair.data(B, "orders", 3);
         pair.wait(B, "/api/v1/overview", |it| it["scrub"]["checked_at"].is_string());

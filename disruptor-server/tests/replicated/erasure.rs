@@ -37,15 +37,12 @@ fn await_erasure(data: &Path, is_reported: impl Fn(&str) -> bool) {
 #[test]
 fn a_skipped_call_is_erased_with_its_reason_also_from_a_replaced_server() {
     within("a skipped call is erased", || {
-        let mut trio = Trio::new();
-        trio.retention = Some("2 s");
-        (0..3).for_each(|node| trio.start(node));
-        trio.promote(0);
-        trio.post(0, &format!("{SERVICE}/call"), PERSON);
+        let mut trio = Trio::with_retention(Some("2 s"));
+        trio.service(0, "call", PERSON);
         let failure = trio.wait_for_phase(0, "failed")["failure"].take();
         assert!(failure.to_string().contains(PERSON), "{failure}");
         let skip = json!({"sequence": failure["sequence"]}).to_string();
-        trio.post(0, &format!("{SERVICE}/service/skip"), &skip).expect(200);
+        trio.service(0, "service/skip", &skip).expect(200);
         assert!(has_text(&trio.data(0).join("sum/stream/consumers/_note-decisions"), PERSON));
         trio.stop(2);
         fs::remove_dir_all(trio.data(2)).expect("removed");

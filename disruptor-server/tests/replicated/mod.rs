@@ -68,13 +68,13 @@ fn stopped_stages_of_the_outputs_stay_stopped_and_resume_on_the_next_leader() {
     within("stopped stages of the outputs stay stopped, and resume on the next leader", || {
         let trio = Trio::started();
         trio.wait_for_positions(1, 1, &trio.add(0, 1));
-        trio.retry(2, &format!("{OUTPUTS}/stop"), &[], "");
+        trio.operate(2, OUTPUTS, "stop");
         trio.wait(1, OUTPUTS, |it| it["status"]["state"] == "stopped");
         trio.add(0, 2);
         trio.promote(1);
         trio.outputs(1, 2);
         assert_eq!(trio.delivered(), [(0, 1)]);
-        trio.retry(0, &format!("{OUTPUTS}/start"), &[], "");
+        trio.operate(0, OUTPUTS, "start");
         until("the stage resumes", || trio.delivered() == [(0, 1), (1, 3)]);
         trio.post(1, &format!("{OUTPUTS}/dead/0"), "").expect(409);
     });
@@ -87,7 +87,7 @@ fn stages_of_the_outputs_that_a_single_server_has_stopped_stay_stopped_in_its_cl
         trio.start_with(0, json!({}));
         trio.add(0, 1);
         until("the stage has the output", || trio.delivered() == [(0, 1)]);
-        trio.retry(0, &format!("{OUTPUTS}/stop"), &[], "");
+        trio.operate(0, OUTPUTS, "stop");
         trio.stop(0);
 
         trio.start_among(0, 1);
@@ -107,7 +107,7 @@ fn an_emptied_server_starts_from_a_snapshot_and_has_all_outputs() {
     within("an emptied server starts from a snapshot, and has all outputs", || {
         let mut trio = Trio::started();
         let (first, second) = (trio.add(0, 1), trio.add(0, 2));
-        trio.retry(1, &format!("{SERVICE}/service/snapshot"), &[], "");
+        trio.operate(1, SERVICE, "service/snapshot");
         trio.wait_for_positions(1, 2, &second);
         trio.stop(2);
         // A Raft node writes its stamp until its last thread has ended, and holds this lock for as long.
@@ -128,7 +128,7 @@ fn a_replica_whose_outputs_begin_late_fetches_the_earlier_ones() {
     within("a replica whose outputs begin late fetches the earlier ones", || {
         let mut trio = Trio::started();
         trio.add(0, 1);
-        trio.retry(0, &format!("{SERVICE}/service/snapshot"), &[], "");
+        trio.operate(0, SERVICE, "service/snapshot");
         trio.total(2, &trio.add(0, 2));
         trio.stop(2);
         // Leave the outputs as an earlier release did after a start from the snapshot.
@@ -155,7 +155,7 @@ fn a_local_log_accepts_no_calls_beside_the_clusters_log() {
         trio.add(0, 1);
         trio.start(2);
         trio.wait(2, "/api/v1/cluster", |it| it["problems"].to_string().contains("already has a replicated"));
-        trio.post(2, &format!("{SERVICE}/call"), "5").expect(503);
+        trio.service(2, "call", "5").expect(503);
         trio.get(2, "/health").expect(503);
     });
 }
@@ -170,7 +170,7 @@ fn a_server_with_another_secret_neither_votes_nor_writes() {
         cluster["secrets"] = json!(["the secret of another cluster"]);
         trio.start_with(2, json!({"cluster": cluster}));
         trio.wait(2, "/api/v1/cluster", |it| it.to_string().contains("the same secret"));
-        trio.post(2, &format!("{SERVICE}/call"), "5").expect(503);
+        trio.service(2, "call", "5").expect(503);
         assert_eq!(trio.total(0, &first), 1);
         assert!(!trio.data(2).join("sum").exists());
     });
@@ -194,7 +194,7 @@ fn an_empty_server_waits_for_its_seeds_instead_of_starting_a_second_service() {
         cluster["seeds"] = json!([peers["a"], peers["b"]]);
         trio.start_with(2, json!({"cluster": cluster}));
         until("the server explains why it waits", || {
-            trio.post(2, &format!("{SERVICE}/call"), "1000").expect(503).text().contains("once the seed")
+            trio.service(2, "call", "1000").expect(503).text().contains("once the seed")
         });
         trio.start(0);
         trio.start(1);
@@ -249,10 +249,7 @@ fn a_single_server_becomes_a_cluster_although_retention_has_removed_the_start_of
 #[test]
 fn retention_by_age_erases_a_call_from_the_files_of_all_servers() {
     within("retention by age erases a call from the files of all servers", || {
-        let mut trio = Trio::new();
-        trio.retention = Some("2 s");
-        (0..3).for_each(|node| trio.start(node));
-        trio.promote(0);
+        let mut trio = Trio::with_retention(Some("2 s"));
         let input = "+000000000000007";
         let call = trio.retry(0, &format!("{SERVICE}/call"), &["Idempotency-Key: a"], input);
         assert!(testkit::has_text(&trio.data(0), input));
@@ -280,10 +277,10 @@ fn a_diverged_replica_raises_an_alert_and_does_not_lead_until_it_is_repaired() {
         trio.wait(1, "/api/v1/overview", |it| {
             it["alerts"].as_array().is_some_and(|all| all.iter().any(is_alert))
         });
-        trio.post(1, &format!("{SERVICE}/query"), "").expect(503);
-        trio.post(1, &format!("{SERVICE}/query/total"), "").expect(503);
+        trio.service(1, "query", "").expect(503);
+        trio.service(1, "query/total", "").expect(503);
         let accept = json!({"sequence": wrong["sequence"]}).to_string();
-        trio.post(1, &format!("{SERVICE}/service/accept-divergence"), &accept).expect(409);
+        trio.service(1, "service/accept-divergence", &accept).expect(409);
 
         // The diverged replica still votes. Without its vote, the other standby would have no majority.
         trio.stop(0);
@@ -322,11 +319,11 @@ fn one_skip_restarts_all_replicas_after_a_poison_input() {
     within("one skip restarts all replicas after a poison input", || {
         let trio = Trio::started();
         trio.add(0, 1);
-        assert!(trio.post(0, &format!("{SERVICE}/call"), &POISON.to_string()).status >= 500);
+        assert!(trio.service(0, "call", &POISON.to_string()).status >= 500);
         let [failed, ..] = [0, 1, 2].map(|node| trio.wait_for_phase(node, "failed"));
         let skip = json!({"sequence": failed["failure"]["sequence"]}).to_string();
         until("a leader records the skip", || {
-            trio.post(2, &format!("{SERVICE}/service/skip"), &skip);
+            trio.service(2, "service/skip", &skip);
             trio.get(2, &format!("{SERVICE}/service")).json()["skips"][0].is_i64()
         });
         let next = trio.add(1, 2);

@@ -12,7 +12,7 @@ use disruptor_service::{BoxError, Context, State, disruptor};
 use serde_json::{Value, json};
 use testkit::{Patience, until};
 
-use crate::client::{Json, Response};
+use crate::client::{Json, Response, local, new_directory};
 use crate::free_port;
 
 pub(super) const NODES: [&str; 3] = ["a", "b", "c"];
@@ -86,7 +86,7 @@ pub(super) struct Trio {
     effects: Seen,
     delivered: Seen,
     /// The retention of the service's log.
-    pub(super) retention: Option<&'static str>,
+    retention: Option<&'static str>,
     scratch: tempfile::TempDir,
 }
 
@@ -102,7 +102,7 @@ impl Drop for Trio {
 
 impl Trio {
     pub(super) fn new() -> Self {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (servers, errors, effects, delivered) = Default::default();
         let gossip = [(); 3].map(|()| free_port());
         Self { servers, gossip, errors, effects, delivered, retention: None, scratch }
@@ -110,7 +110,12 @@ impl Trio {
 
     /// Starts all servers, and makes the first server the leader.
     pub(super) fn started() -> Self {
+        Self::with_retention(None)
+    }
+
+    pub(super) fn with_retention(retention: Option<&'static str>) -> Self {
         let mut trio = Self::new();
+        trio.retention = retention;
         (0..3).for_each(|node| trio.start(node));
         trio.promote(0);
         trio
@@ -168,7 +173,7 @@ impl Trio {
         };
         let served = Served::new(sum.service()).query(|total: &Total, (): ()| total.0);
         let served = served.named_query("total", |total: &Total, (): ()| total.0);
-        let builder = Server::builder().bind("127.0.0.1:0").data(self.data(node)).config(path);
+        let builder = local(self.data(node)).config(path);
         self.servers[node] =
             Some(builder.stage("deliver", deliver).service("sum", served).start().expect("started"));
     }
@@ -244,19 +249,21 @@ impl Trio {
 
     /// Waits until the JSON from `path` satisfies `check`, and returns that JSON.
     pub(super) fn wait(&self, node: usize, path: &str, check: impl Fn(&Value) -> bool) -> Value {
-        let mut patience = Patience::default();
-        loop {
-            let found = self.get(node, path).json();
-            if check(&found) {
-                return found;
-            }
-            patience.check(&format!("{path} at {}: {found}", NODES[node]));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        crate::poll(&format!("{path} at {}", NODES[node]), || self.get(node, path), check)
     }
 
     pub(super) fn wait_for_phase(&self, node: usize, phase: &str) -> Value {
         self.wait(node, &format!("{SERVICE}/service"), |service| service["phase"] == phase)
+    }
+
+    /// Posts to a route of the service, once.
+    pub(super) fn service(&self, node: usize, route: &str, body: &str) -> Response {
+        self.post(node, &format!("{SERVICE}/{route}"), body)
+    }
+
+    /// Posts without a body to a route of a pipeline, until that succeeds.
+    pub(super) fn operate(&self, node: usize, pipeline: &str, route: &str) -> Value {
+        self.retry(node, &format!("{pipeline}/{route}"), &[], "")
     }
 
     /// Makes a server the leader, and waits until every running server is a voter and runs the service.

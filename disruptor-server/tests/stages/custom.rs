@@ -9,7 +9,7 @@ use disruptor_engine::{BoxError, Event, Outcome};
 use disruptor_server::pipeline::{Pipeline, Stage, StageKinds, Verdict, replayed};
 use testkit::{LONG, Process, within};
 
-use super::{await_error, create, definition, publish, settle};
+use crate::{await_error, create, definition, new_directory, process, reopen, settle, stop};
 
 /// Adds up numbers, and rejects every event with the running sum as the reason. The event 13 always fails,
 /// and the event 7 panics once.
@@ -60,22 +60,17 @@ fn sums<const N: usize>(pipeline: &Pipeline, stages: [&str; N]) -> [String; N] {
     })
 }
 
-fn numbers(pipeline: &Pipeline, numbers: &[u64]) {
-    publish(pipeline, numbers.iter().map(u64::to_string));
-    settle(pipeline);
-}
-
 #[test]
 fn state_survives_errors_panics_and_restarts() {
     within("state survives errors, panics and restarts", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let kinds = kinds();
         let pipeline = create(scratch.path(), ALL, &kinds);
-        numbers(&pipeline, &[1, 7, 13, 2]);
+        process(&pipeline, [1, 7, 13, 2]);
         assert_eq!(sums(&pipeline, ["saved", "replayed", "closure"]), ["10", "10", "4"]);
-        assert!(pipeline.stop(LONG).is_empty());
+        stop(&pipeline);
         drop(pipeline);
-        let pipeline = Pipeline::open(scratch.path(), &kinds).expect("opened");
+        let pipeline = reopen(scratch.path(), &kinds);
         assert_eq!(sums(&pipeline, ["saved", "replayed", "closure"]), ["10", "10", "5"]);
         for stage in pipeline.report().stages.iter().filter(|stage| stage.name != "closure") {
             assert_eq!((stage.position, stage.counts.rejected, stage.counts.dead), (6, 5, 1), "{stage:?}");
@@ -92,24 +87,24 @@ const CHILD: &str = "DISRUPTOR_TEST_CHILD_DIRECTORY";
 fn state_survives_a_kill() {
     if let Some(directory) = std::env::var_os(CHILD) {
         let pipeline = create(Path::new(&directory), ALL, &kinds());
-        numbers(&pipeline, &[1, 2]);
+        process(&pipeline, [1, 2]);
         // The snapshot covers the first two events. The remaining events are replayed, or handled again.
         pipeline.stop(LONG);
         pipeline.start();
-        numbers(&pipeline, &[3, 4]);
+        process(&pipeline, [3, 4]);
         println!("\nhandled");
         // Block until the parent exits, so that the child also exits if the parent fails to kill it.
         std::io::stdin().lines().for_each(drop);
         return;
     }
     within("state survives a kill", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let mut command = Command::new(std::env::current_exe().expect("this program"));
         command.args(["--exact", "custom::state_survives_a_kill", "--nocapture"]).env(CHILD, scratch.path());
         let mut child = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         while child.line() != "handled" {}
         child.kill();
-        let pipeline = Pipeline::open(scratch.path(), &kinds()).expect("opened");
+        let pipeline = reopen(scratch.path(), &kinds());
         assert_eq!(sums(&pipeline, ["saved", "replayed"]), ["10", "10"]);
     });
 }
@@ -117,10 +112,10 @@ fn state_survives_a_kill() {
 #[test]
 fn a_snapshot_of_another_kind_halts_the_stage_until_it_is_moved_away() {
     within("a snapshot of another kind halts the stage", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let text = |kind| format!("name: orders\nstages: {{risk: {{custom: {kind}}}}}");
         let pipeline = create(scratch.path(), &text("saved"), &kinds());
-        numbers(&pipeline, &[1, 2]);
+        process(&pipeline, [1, 2]);
         pipeline.stop(LONG);
         drop(pipeline);
         let pipeline = create(scratch.path(), &text("replayed"), &kinds());
@@ -134,9 +129,9 @@ fn a_snapshot_of_another_kind_halts_the_stage_until_it_is_moved_away() {
 #[test]
 fn a_removed_stage_loses_its_position_only_if_the_change_succeeds() {
     within("a removed stage loses its position only if the change succeeds", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let pipeline = create(scratch.path(), ALL, &kinds());
-        numbers(&pipeline, &[1]);
+        process(&pipeline, [1]);
         pipeline.stop(LONG);
         drop(pipeline);
         let (text, obstacle) =
@@ -153,10 +148,9 @@ fn a_removed_stage_loses_its_position_only_if_the_change_succeeds() {
 #[test]
 fn a_backlog_that_a_changed_map_cannot_handle_becomes_dead_letters() {
     within("a backlog that a changed map cannot handle becomes dead letters", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let pipeline = create(scratch.path(), "name: orders\nstages: {shape: {map: .}}", &kinds());
-        publish(&pipeline, ["5", r#"{"n": 1}"#].map(str::to_owned));
-        settle(&pipeline);
+        process(&pipeline, ["5", r#"{"n": 1}"#]);
         pipeline.stop(LONG);
         drop(pipeline);
         let text = "name: orders\nflow: < shape -> saved >\nstages: {shape: {map: .n}}";

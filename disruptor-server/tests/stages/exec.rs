@@ -6,7 +6,10 @@ use disruptor_engine::{Attributes, Message, Outcome, Start};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
 use testkit::within;
 
-use crate::{create, definition, publish, read_all, settle};
+use crate::{
+    await_error, create, definition, first_stage, new_directory, payloads, permitting, process, publish,
+    reopen, settle, stop,
+};
 
 /// A script that responds to each order with a score. It rejects some orders, and exits on some others.
 const SCORE: &str = r#"while read -r order; do case "$order" in
@@ -18,18 +21,16 @@ const SCORE: &str = r#"while read -r order; do case "$order" in
 esac; done"#;
 
 fn kinds(script: &str) -> StageKinds {
-    let mut kinds = StageKinds::default();
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
     let programs = BTreeMap::from([("score".to_owned(), command)]);
-    kinds.allow(&Allowed { programs, ..Allowed::default() }).expect("sh is there");
-    kinds
+    permitting(Allowed { programs, ..Allowed::default() })
 }
 
 #[test]
 fn program_scores_refuses_and_survives_what_ends_it() {
     for batch in [1, 4] {
         within("a program scores, refuses, and survives what ends it", move || {
-            let scratch = tempfile::tempdir().expect("a directory");
+            let scratch = new_directory();
             let kinds = kinds(SCORE);
             let scores = create(&scratch.path().join("scores"), "{\"name\": \"scores\"}", &kinds);
             let text = format!(
@@ -58,9 +59,9 @@ fn program_scores_refuses_and_survives_what_ends_it() {
             assert_eq!(status[1].handled, 4, "later stages get the others");
 
             // Each response was published exactly once, although the program was restarted.
-            let answers = read_all(scores.reader(None, Start::First).expect("the journal"));
+
             let expected = ["a", "b", "c"].map(|name| format!("{{\"scored\": \"{name}\"}}"));
-            assert_eq!(answers.into_iter().map(|it| it.1).collect::<Vec<_>>(), expected);
+            assert_eq!(payloads(&scores, None), expected);
         });
     }
 }
@@ -68,7 +69,7 @@ fn program_scores_refuses_and_survives_what_ends_it() {
 #[test]
 fn a_response_keeps_the_correlation_and_sigterm_is_excused_only_once() {
     within("a program answers with JSON", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let kinds = kinds("while read -r line; do case $line in *fatal*) kill $$;; esac; echo true; done");
         let scores = create(&scratch.path().join("scores"), "{\"name\": \"scores\"}", &kinds);
         let text =
@@ -81,7 +82,7 @@ fn a_response_keeps_the_correlation_and_sigterm_is_excused_only_once() {
             orders.stream().publisher().publish(message).expect("published").wait().expect("committed");
         }
         settle(&orders);
-        assert_eq!(orders.report().stages[0].failed, 1);
+        assert_eq!(first_stage(&orders).failed, 1);
         let mut answers = scores.stream().consumer(Start::First);
         let answer = answers.try_next().expect("readable").expect("an answer");
         assert_eq!((answer.is_json(), answer.correlation()), (true, Some("7")));
@@ -91,23 +92,17 @@ fn a_response_keeps_the_correlation_and_sigterm_is_excused_only_once() {
 #[test]
 fn program_that_cannot_work_loses_no_event() {
     within("a program that cannot work loses no event", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let text = "name: orders\nstages: {score: {exec: {program: score}}}";
         let broken = create(scratch.path(), text, &kinds("echo 'no module scores' >&2; exit 1"));
-        publish(&broken, ["1".to_owned()]);
-        let mut patience = testkit::Patience::default();
-        let error = loop {
-            if let Some(error) = broken.report().stages[0].last_error.clone() {
-                break error;
-            }
-            patience.check("the stage says what is wrong");
-        };
+        publish(&broken, ["1"]);
+        let error = await_error(&broken, "");
         assert!(error.contains("exit status: 1: no module scores"), "{error}");
-        assert_eq!(broken.stop(testkit::LONG), Vec::<String>::new());
+        stop(&broken);
         drop(broken);
-        let repaired = Pipeline::open(scratch.path(), &kinds("exec cat")).expect("opened");
+        let repaired = reopen(scratch.path(), &kinds("exec cat"));
         settle(&repaired);
-        let status = &repaired.report().stages[0];
+        let status = first_stage(&repaired);
         assert_eq!((status.handled, status.failed), (1, 0));
     });
 }
@@ -126,13 +121,12 @@ fn verdicts_may_have_other_fields_unless_the_answer_is_data() {
             ("exec sed -u 's/:/: /'", ", to: scores", (4, 0, 0)),
             ("exec cat", "", (4, 0, 0)),
         ] {
-            let (scratch, kinds) = (tempfile::tempdir().expect("a directory"), kinds(script));
+            let (scratch, kinds) = (new_directory(), kinds(script));
             let _scores = create(&scratch.path().join("scores"), "name: scores", &kinds);
             let text = format!("name: orders\nstages: {{score: {{exec: {{program: score{more}}}}}}}");
             let orders = create(&scratch.path().join("orders"), &text, &kinds);
-            publish(&orders, events.map(str::to_owned));
-            settle(&orders);
-            let status = &orders.report().stages[0];
+            process(&orders, events);
+            let status = first_stage(&orders);
             assert_eq!((status.handled, status.withheld, status.failed), counts, "{script}{more}");
         }
     });
@@ -144,7 +138,7 @@ fn stray_lines_do_not_shift_verdicts() {
     let noises = [("", json), ("cat |", json), ("cat |", "debug"), ("cat |", r#""caf\351""#)];
     for (batch, (before, noise)) in [1, 3].into_iter().flat_map(|batch| noises.map(|it| (batch, it))) {
         within("stray lines don't shift verdicts", move || {
-            let scratch = tempfile::tempdir().expect("a directory");
+            let scratch = new_directory();
             let script = &format!(
                 "{before} while read -r order; do case $order in \
                  *noisy*) printf '{noise}\\n'; sleep 0.1; echo false ;; \
@@ -153,11 +147,9 @@ fn stray_lines_do_not_shift_verdicts() {
             let stage = format!("{{program: score, batch: {batch}, attempts: 1}}");
             let text = format!("name: orders\nstages: {{score: {{exec: {stage}}}}}");
             let orders = create(scratch.path(), &text, &kinds(script));
-            publish(&orders, ["first", "fraud", "noisy", "honest", "fraud"].map(str::to_owned));
-            settle(&orders);
-            let passed = read_all(orders.reader(Some("score"), Start::First).expect("a stage"));
-            assert_eq!(passed.into_iter().map(|it| it.1).collect::<Vec<_>>(), ["first", "honest"]);
-            let status = &orders.report().stages[0];
+            process(&orders, ["first", "fraud", "noisy", "honest", "fraud"]);
+            assert_eq!(payloads(&orders, Some("score")), ["first", "honest"]);
+            let status = first_stage(&orders);
             assert_eq!((status.withheld, status.failed), (2, 1));
         });
     }

@@ -8,7 +8,9 @@ use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
 use tempfile::TempDir;
 use testkit::{LONG, within};
 
-use crate::{await_error, create, data, publish, settle};
+use crate::{
+    await_error, create, data, first_stage, new_directory, permitting, process, publish, reopen, settle, stop,
+};
 
 const FIRST: &str = "00000000000000000000.ndjson";
 
@@ -21,9 +23,9 @@ struct Rig {
 
 impl Rig {
     fn new() -> Self {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let (out, mut kinds) = (scratch.path().join("out"), StageKinds::default());
-        kinds.allow(&Allowed { directories: vec![out.clone()], ..Allowed::default() }).expect("valid");
+        let scratch = new_directory();
+        let out = scratch.path().join("out");
+        let kinds = permitting(Allowed { directories: vec![out.clone()], ..Allowed::default() });
         Self { scratch, out, kinds }
     }
 
@@ -42,11 +44,11 @@ impl Rig {
     fn crash(&self, pipeline: Pipeline) -> Pipeline {
         let directory = self.close(pipeline);
         fs::remove_dir_all(directory.join("stream/consumers/save")).expect("removed");
-        Pipeline::open(&directory, &self.kinds).expect("opened")
+        reopen(&directory, &self.kinds)
     }
 
     fn close(&self, pipeline: Pipeline) -> PathBuf {
-        assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
+        stop(&pipeline);
         self.scratch.path().join(&pipeline.spec().name)
     }
 
@@ -67,11 +69,6 @@ impl Rig {
 fn numbers(path: &Path) -> Vec<i64> {
     let text = fs::read_to_string(path).expect("readable");
     text.lines().map(|line| data(line).as_i64().expect("a number")).collect()
-}
-
-fn write(pipeline: &Pipeline, numbers: Range<i64>) {
-    publish(pipeline, numbers.map(|n| n.to_string()));
-    settle(pipeline);
 }
 
 fn all(numbers: Range<i64>) -> Vec<i64> {
@@ -99,12 +96,12 @@ fn new_file_begins_when_the_current_one_is_taken_away() {
         within("a new file begins when the current one is taken away", move || {
             let rig = Rig::new();
             let mut pipeline = rig.create("orders", &["save"], "");
-            write(&pipeline, 0..3);
+            process(&pipeline, 0..3);
             take_away(&rig.out.join(FIRST));
             if restarts {
-                pipeline = Pipeline::open(&rig.close(pipeline), &rig.kinds).expect("opened");
+                pipeline = reopen(&rig.close(pipeline), &rig.kinds);
             }
-            write(&pipeline, 3..6);
+            process(&pipeline, 3..6);
             assert_eq!(numbers(&rig.out.join("00000000000000000003.ndjson")), all(3..6));
             assert_eq!(rig.numbers(".ndjson"), all(3..6));
         });
@@ -116,12 +113,12 @@ fn stages_that_share_a_directory_have_their_own_files_also_after_a_crash() {
     within("stages that share a directory have their own files, also after a crash", || {
         let rig = Rig::new();
         let orders = rig.create("orders", &["save", "again"], "rotate: 1 KiB");
-        write(&orders, 0..40);
+        process(&orders, 0..40);
         let trades = rig.create("trades", &["save"], "rotate: 1 KiB");
-        write(&trades, 100..140);
+        process(&trades, 100..140);
         let (orders, trades) = (rig.crash(orders), rig.crash(trades));
-        write(&orders, 40..50);
-        write(&trades, 140..150);
+        process(&orders, 40..50);
+        process(&trades, 140..150);
         assert_eq!(rig.numbers(".ndjson"), all(0..50));
         assert_eq!(rig.numbers(".orders.again.ndjson"), all(0..50));
         assert_eq!(rig.numbers(".trades.save.ndjson"), all(100..150));
@@ -135,7 +132,7 @@ fn recreated_pipeline_writes_beside_the_old_files() {
         let rounds = [(0..5, ".ndjson"), (10..17, ".orders.save.ndjson"), (20..22, ".orders.save.2.ndjson")];
         for (events, _) in rounds.clone() {
             let pipeline = rig.create("orders", &["save"], "keep: 1");
-            write(&pipeline, events);
+            process(&pipeline, events);
             pipeline.stop(LONG);
             pipeline.remove().expect("deleted");
         }
@@ -150,14 +147,14 @@ fn keep_removes_only_files_that_the_stage_has_written() {
     within("`keep` removes only files that the stage has written", || {
         let rig = Rig::new();
         let pipeline = rig.create("orders", &["save"], "keep: 2, rotate: 1 KiB");
-        write(&pipeline, 0..1);
+        process(&pipeline, 0..1);
         let others = [FIRST, "00000000000000000002.ndjson", "2024.ndjson"];
         for name in others {
             fs::write(rig.out.join(name), "{\"data\":-1}\n").expect("written");
         }
-        write(&pipeline, 1..100);
-        let pipeline = Pipeline::open(&rig.close(pipeline), &rig.kinds).expect("opened");
-        write(&pipeline, 100..200);
+        process(&pipeline, 1..100);
+        let pipeline = reopen(&rig.close(pipeline), &rig.kinds);
+        process(&pipeline, 100..200);
         assert_eq!(others.map(|name| numbers(&rig.out.join(name))), [[-1]; 3]);
         assert_eq!(rig.names().len(), others.len() + 2, "{:?}", rig.names());
         assert_eq!(rig.numbers(".ndjson").last(), Some(&199));
@@ -169,16 +166,16 @@ fn files_of_an_older_server_are_continued_unless_they_have_other_events() {
     within("files of an older server are continued, unless they have other events", || {
         let rig = Rig::new();
         let pipeline = rig.create("orders", &["save"], "keep: 1, rotate: 1 KiB");
-        write(&pipeline, 0..3);
+        process(&pipeline, 0..3);
         let directory = rig.close(pipeline);
         fs::remove_dir_all(directory.join("files")).expect("removed");
         let other = rig.out.join("00000000000000000001.ndjson");
         let line = "{\"sequence\":1,\"time\":\"2020-01-01T00:00:00.000000000Z\",\"data\":-1}\n";
         fs::write(&other, line).expect("written");
-        let pipeline = Pipeline::open(&directory, &rig.kinds).expect("opened");
-        write(&pipeline, 3..5);
+        let pipeline = reopen(&directory, &rig.kinds);
+        process(&pipeline, 3..5);
         assert_eq!(numbers(&rig.out.join(FIRST)), all(0..5));
-        write(&pipeline, 5..50);
+        process(&pipeline, 5..50);
         assert!(!rig.out.join(FIRST).exists() && other.exists(), "{:?}", rig.names());
     });
 }
@@ -188,12 +185,12 @@ fn lines_that_a_power_failure_has_lost_are_written_again() {
     within("lines that a power failure has lost are written again", || {
         let rig = Rig::new();
         let pipeline = rig.create("orders", &["save"], "");
-        write(&pipeline, 0..4);
+        process(&pipeline, 0..4);
         let mut bytes = fs::read(rig.out.join(FIRST)).expect("readable");
         let end_of_second = bytes.len() / 2 - 1;
         bytes[end_of_second - 4..end_of_second].fill(0);
         fs::write(rig.out.join(FIRST), bytes).expect("written");
-        write(&rig.crash(pipeline), 4..6);
+        process(&rig.crash(pipeline), 4..6);
         assert_eq!(numbers(&rig.out.join("00000000000000000001.ndjson")), [1, 4, 5]);
     });
 }
@@ -203,7 +200,7 @@ fn stage_that_is_added_again_writes_the_lines_that_have_changed() {
     within("a stage that is added again writes the lines that have changed", || {
         let rig = Rig::new();
         let pipeline = rig.create("orders", &["save"], "");
-        write(&pipeline, 0..3);
+        process(&pipeline, 0..3);
         let directory = rig.close(pipeline);
         drop(create(&directory, "name: orders", &rig.kinds));
         let stages =
@@ -222,7 +219,7 @@ fn stage_that_is_added_again_keeps_the_files_with_the_newest_events() {
     within("a stage that is added again keeps the newest events", || {
         let rig = Rig::new();
         let pipeline = rig.create("orders", &["save"], "keep: 2, rotate: 1 KiB");
-        write(&pipeline, 0..200);
+        process(&pipeline, 0..200);
         let (newest, directory) = (rig.names(), rig.close(pipeline));
         drop(create(&directory, "name: orders", &rig.kinds));
         let file = format!("{{directory: '{}', keep: 2, rotate: 1 KiB}}", rig.out.display());
@@ -242,12 +239,12 @@ fn stage_waits_while_it_cannot_write() {
     within("the stage waits while it cannot write", || {
         let rig = Rig::new();
         let pipeline = rig.create("orders", &["save"], "");
-        write(&pipeline, 0..2);
+        process(&pipeline, 0..2);
         fs::remove_dir_all(&rig.out).expect("removed");
         fs::write(&rig.out, "in the way").expect("written");
-        publish(&pipeline, ["2".to_owned()]);
+        publish(&pipeline, ["2"]);
         await_error(&pipeline, "cannot write to");
-        assert_eq!(pipeline.report().stages[0].lag, 1);
+        assert_eq!(first_stage(&pipeline).lag, 1);
         fs::remove_file(&rig.out).expect("removed");
         settle(&pipeline);
         assert_eq!(rig.numbers(".ndjson"), [2]);
@@ -268,9 +265,9 @@ fn a_damaged_or_missing_ledger_doubles_no_line() {
         within("a damaged or missing ledger doubles no line", move || {
             let rig = Rig::new();
             let pipeline = rig.create("orders", &["save"], "rotate: 1 KiB");
-            write(&pipeline, 0..40);
+            process(&pipeline, 0..40);
             harm(&rig.scratch.path().join("orders/files/save.ledger"));
-            write(&rig.crash(pipeline), 40..50);
+            process(&rig.crash(pipeline), 40..50);
             assert_eq!(rig.numbers(".ndjson"), all(0..50));
         });
     }

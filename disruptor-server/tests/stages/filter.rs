@@ -5,15 +5,13 @@ use super::*;
 #[test]
 fn readers_see_what_each_stage_saw() {
     within("readers see what each stage saw", || {
-        let scratch = tempfile::tempdir().expect("a directory");
         // NaN becomes null between two stages. If a reader kept the NaN, it would drop the event at `check`.
         let text = "name: orders\nflow: < hide -> check -> label -> save >\nstages:\n  \
                     hide: {map: 'del(.row[1], .row[2], .user.card) | .meta.rate = nan'}\n  \
                     check: {filter: '.meta.rate == null'}\n  \
                     label: {map: '.meta = [$sequence, $key, $time > 0]'}\n  save: {file: {}}\n";
-        let pipeline = create(scratch.path(), text, &StageKinds::default());
-        publish(&pipeline, [r#"{"row": [0, 1, 2, 3]}"#, r#"{"row": []}"#].map(str::to_owned));
-        settle(&pipeline);
+        let (scratch, pipeline) = create_fresh(text);
+        process(&pipeline, [r#"{"row": [0, 1, 2, 3]}"#, r#"{"row": []}"#]);
         let expected = [r#"{"row":[0,3],"meta":[0,null,true]}"#, r#"{"row":[],"meta":[1,null,true]}"#];
         let mut reader = pipeline.reader(Some("label"), Start::First).expect("a stage");
         let saved = lines(&scratch.path().join("files/save"));
@@ -31,16 +29,15 @@ fn readers_see_what_each_stage_saw() {
 #[test]
 fn the_position_moves_during_a_run_of_dead_letters() {
     within("the position moves during a run of dead letters", || {
-        let scratch = tempfile::tempdir().expect("a directory");
         let filter = "def big: reduce range(60) as $_ (1; [., .]); if . < 3 then error else big == big end";
         let text = format!("name: orders\nstages: {{check: {{filter: '{filter}'}}}}");
-        let pipeline = create(scratch.path(), &text, &StageKinds::default());
+        let (_scratch, pipeline) = create_fresh(&text);
         pipeline.stop(LONG);
-        publish(&pipeline, (0..4).map(|number| number.to_string()));
+        publish(&pipeline, 0..4);
         pipeline.start();
-        testkit::until("the stage is past the failures", || pipeline.report().stages[0].position >= 3);
-        assert!(pipeline.stop(LONG).is_empty());
-        assert_eq!(pipeline.report().stages[0].position, 3, "the last event was interrupted");
+        testkit::until("the stage is past the failures", || first_stage(&pipeline).position >= 3);
+        stop(&pipeline);
+        assert_eq!(first_stage(&pipeline).position, 3, "the last event was interrupted");
     });
 }
 
@@ -53,14 +50,11 @@ fn a_string_that_is_compared_with_a_number_makes_a_dead_letter() {
         ("tostring == \"3\"", &["\"3\"", "3"], 0),
     ] {
         within("a string is compared with a number", move || {
-            let scratch = tempfile::tempdir().expect("a directory");
             let text = format!("name: orders\nstages: {{check: {{filter: '{filter}'}}}}");
-            let pipeline = create(scratch.path(), &text, &StageKinds::default());
-            publish(&pipeline, ["\"tbd\"", "\"3\"", "3", "2000"].map(str::to_owned));
-            settle(&pipeline);
-            let read = read_all(pipeline.reader(Some("check"), Start::First).expect("a stage"));
-            assert_eq!(Vec::from_iter(read.into_iter().map(|it| it.1)), passed, "{filter}");
-            assert_eq!(pipeline.report().stages[0].failed, failed, "{filter}");
+            let (_scratch, pipeline) = create_fresh(&text);
+            process(&pipeline, ["\"tbd\"", "\"3\"", "3", "2000"]);
+            assert_eq!(payloads(&pipeline, Some("check")), passed, "{filter}");
+            assert_eq!(first_stage(&pipeline).failed, failed, "{filter}");
         });
     }
 }

@@ -4,7 +4,6 @@
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
 
 use disruptor_server::api::{InputState, InputStatus};
 use disruptor_server::pipeline::Pipeline;
@@ -13,8 +12,8 @@ use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 use testkit::{Patience, within};
 
-use crate::create;
-use crate::inputs::{append, events, reading};
+use crate::inputs::{append, events, reading, wait};
+use crate::{create, new_directory};
 
 /// A directory `logs`, and a pipeline that reads from it.
 struct Rig {
@@ -24,7 +23,7 @@ struct Rig {
 
 impl Rig {
     fn new() -> Self {
-        let rig = Self { pipeline: None, scratch: tempfile::tempdir().expect("a directory") };
+        let rig = Self { pipeline: None, scratch: new_directory() };
         fs::create_dir(rig.path("")).expect("created");
         rig
     }
@@ -51,6 +50,15 @@ impl Rig {
     }
 
     /// Runs `change` while the pipeline is closed.
+    /// Starts an input on `a.log`, and waits until it has published the file's only line, `1`.
+    fn with_one_event(pattern: &str) -> Self {
+        let mut rig = Self::new();
+        rig.append("a.log", "1\n");
+        rig.start(pattern, "");
+        rig.expect(&["1"]);
+        rig
+    }
+
     fn while_down(&mut self, change: impl FnOnce(&Self)) {
         self.pipeline = None;
         change(self);
@@ -70,15 +78,7 @@ impl Rig {
 
     #[track_caller]
     fn status(&self, is_ready: impl Fn(&InputStatus) -> bool) -> InputStatus {
-        let mut patience = Patience::default();
-        loop {
-            let status = self.pipeline.as_ref().expect("it runs").report().inputs.remove(0);
-            if is_ready(&status) {
-                return status;
-            }
-            patience.check(&format!("{status:?}"));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait(self.pipeline.as_ref().expect("it runs"), "the input's status", is_ready)
     }
 }
 
@@ -184,10 +184,7 @@ fn rotated_file_with_the_same_lines_hides_nothing() {
 #[test]
 fn copy_that_lacks_the_last_lines_is_not_read_again() {
     within("a copy that lacks the last lines isn't read again", || {
-        let mut rig = Rig::new();
-        rig.append("a.log", "1\n");
-        rig.start("a.log", "");
-        rig.expect(&["1"]);
+        let mut rig = Rig::with_one_event("a.log");
         rig.shell("cp a.log a.log.1; echo 2 >> a.log");
         rig.expect(&["1", "2"]);
         rig.while_down(|rig| rig.shell("echo 3 > a.log; gzip a.log.1"));
@@ -199,10 +196,7 @@ fn copy_that_lacks_the_last_lines_is_not_read_again() {
 #[test]
 fn truncated_and_renamed_file_hides_no_line_of_its_copy() {
     within("a truncated and renamed file hides no line of its copy", || {
-        let mut rig = Rig::new();
-        rig.append("a.log", "1\n");
-        rig.start("a.log", "");
-        rig.expect(&["1"]);
+        let mut rig = Rig::with_one_event("a.log");
         // The last line has no line break, so the file stays partly read.
         rig.while_down(|rig| rig.shell(r"printf '2\n3' >> a.log; gzip < a.log > a.log.2.gz"));
         rig.expect(&["1", "2"]);
@@ -328,10 +322,7 @@ fn edited_file_stays_stopped_through_rotation_and_is_new_once_it_was_moved_away(
 #[test]
 fn same_lines_under_the_same_name_are_reported() {
     within("the same lines under the same name are reported", || {
-        let mut rig = Rig::new();
-        rig.append("a.log", "1\n");
-        rig.start("a*.log", "");
-        rig.expect(&["1"]);
+        let rig = Rig::with_one_event("a*.log");
         rig.shell("cp a.log new; touch -t 202001010000 new; mv new a.log");
         rig.status(|status| status.skipped == 1);
         rig.shell("cp a.log a-2.log");
@@ -403,10 +394,7 @@ fn archive_beside_the_directory_is_found_and_another_programs_is_not() {
 #[test]
 fn input_without_its_positions_reuses_no_ids() {
     within("an input without its positions reuses no ids", || {
-        let mut rig = Rig::new();
-        rig.append("a.log", "1\n");
-        rig.start("a.log", "");
-        rig.expect(&["1"]);
+        let mut rig = Rig::with_one_event("a.log");
         rig.while_down(|rig| rig.shell("rm ../a/inputs/log.*; echo 2 > a.log"));
         rig.expect(&["1", "2"]);
     });
@@ -423,7 +411,7 @@ fn positions_of_the_first_release_are_resumed() {
             let mut rig = Rig::new();
             rig.start(name, "");
             rig.while_down(|rig| {
-                let sha256: String = Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect();
+                let sha256 = hex::encode(Sha256::digest(text));
                 let file = json!({
                     "number": 0, "name": name, "device": 1, "inode": 1, "head": [text.len(), sha256],
                     "offset": offset, "lines": offset / 2, "events": offset / 2, "published": 2,

@@ -3,27 +3,25 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use disruptor_engine::Start;
 use disruptor_server::api::{InputState, InputStatus};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
+use tempfile::TempDir;
 use testkit::{Patience, within};
 
-use crate::{create, definition, read_all};
+use crate::{create, create_fresh, definition, new_directory, payloads, permitting, reopen};
 
 /// Lets inputs read the files in this directory.
 pub(crate) fn reading(directory: &Path) -> StageKinds {
-    let mut kinds = StageKinds::default();
-    let directory = directory.canonicalize().expect("it is there");
-    kinds.allow(&Allowed { read: vec![directory], ..Allowed::default() }).expect("valid");
-    kinds
+    permitting(Allowed { read: vec![directory.canonicalize().expect("it is there")], ..Allowed::default() })
 }
 
 /// Waits until the status of the first input satisfies the predicate.
-fn wait(pipeline: &Pipeline, what: &str, is_so: impl Fn(&InputStatus) -> bool) -> InputStatus {
+#[track_caller]
+pub(crate) fn wait(pipeline: &Pipeline, what: &str, is_so: impl Fn(&InputStatus) -> bool) -> InputStatus {
     let mut patience = Patience::default();
     loop {
         let input = pipeline.report().inputs.remove(0);
@@ -42,7 +40,14 @@ pub(crate) fn events(pipeline: &Pipeline, count: usize) -> Vec<String> {
         patience.check(&format!("{count} events come: {:?}", pipeline.report()));
         std::thread::sleep(Duration::from_millis(5));
     }
-    read_all(pipeline.reader(None, Start::First).expect("the journal")).into_iter().map(|it| it.1).collect()
+    payloads(pipeline, None)
+}
+
+/// Creates a directory for the files of an input, and returns its real path.
+fn input_directory(scratch: &TempDir) -> PathBuf {
+    let files = scratch.path().canonicalize().expect("there").join("files");
+    fs::create_dir(&files).expect("created");
+    files
 }
 
 pub(crate) fn append(path: &Path, text: &str) {
@@ -53,9 +58,8 @@ pub(crate) fn append(path: &Path, text: &str) {
 #[test]
 fn tcp_client_gets_an_answer_for_each_line() {
     within("a TCP client gets an answer for each line", || {
-        let scratch = tempfile::tempdir().expect("a directory");
         let text = "name: a\ninputs: {lines: {tcp: {bind: '127.0.0.1:0', acks: true, connections: 1}}}";
-        let pipeline = create(scratch.path(), text, &StageKinds::default());
+        let (_scratch, pipeline) = create_fresh(text);
         let input = wait(&pipeline, "the input listens", |input| input.address.is_some());
         let address = input.address.expect("it listens");
         let stream = TcpStream::connect(&address).expect("connected");
@@ -80,9 +84,8 @@ fn tcp_client_gets_an_answer_for_each_line() {
 #[test]
 fn tcp_client_without_answers_loses_only_its_bad_lines() {
     within("a TCP client without answers loses only its bad lines", || {
-        let scratch = tempfile::tempdir().expect("a directory");
         let text = "name: a\ninputs: {lines: {tcp: {bind: '127.0.0.1:0'}}}";
-        let pipeline = create(scratch.path(), text, &StageKinds::default());
+        let (_scratch, pipeline) = create_fresh(text);
         let input = wait(&pipeline, "the input listens", |input| input.address.is_some());
         let address = input.address.expect("it listens");
         let send = |text: &str| TcpStream::connect(&address).and_then(|mut it| it.write_all(text.as_bytes()));
@@ -98,11 +101,11 @@ fn tcp_client_without_answers_loses_only_its_bad_lines() {
 #[test]
 fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
     within("a followed file loses and doubles no line through rotation and restarts", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let (logs, place) = (scratch.path().join("logs"), scratch.path().join("orders"));
-        fs::create_dir(&logs).expect("created");
+        let scratch = new_directory();
+        let logs = input_directory(&scratch);
+        let place = scratch.path().join("orders");
         let kinds = reading(&logs);
-        let log = logs.canonicalize().expect("there").join("orders.log");
+        let log = logs.join("orders.log");
         let lines =
             |from: usize, to: usize| (from..to).map(|n| format!("{{\"n\":{n}}}\n")).collect::<String>();
         append(&logs.join("orders.log.1"), "{\"n\":\"older than the input\"}\n");
@@ -137,7 +140,7 @@ fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
         fs::rename(logs.join("orders.log.1"), logs.join("orders.log.3")).expect("renamed");
         append(&logs.join("orders.log.1"), &lines(50, 60));
         append(&log, &lines(60, 70));
-        pipeline = Pipeline::open(&place, &kinds).expect("opened");
+        pipeline = reopen(&place, &kinds);
         events(&pipeline, 70);
 
         // The file is copied and truncated.
@@ -153,9 +156,8 @@ fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
 #[test]
 fn files_of_a_pattern_are_read_in_every_form() {
     within("files of a pattern are read in every form", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let files = scratch.path().canonicalize().expect("there").join("files");
-        fs::create_dir(&files).expect("created");
+        let scratch = new_directory();
+        let files = input_directory(&scratch);
         let utf16: Vec<u8> = "\u{FEFF}[{\"a\": 1}]".encode_utf16().flat_map(u16::to_le_bytes).collect();
         for (name, text) in [
             ("day-1.json", &utf16[..]),
@@ -180,9 +182,8 @@ fn files_of_a_pattern_are_read_in_every_form() {
 #[test]
 fn file_with_a_mistake_waits_for_its_correction() {
     within("a file with a mistake waits for its correction", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let files = scratch.path().canonicalize().expect("there").join("files");
-        fs::create_dir(&files).expect("created");
+        let scratch = new_directory();
+        let files = input_directory(&scratch);
         let path = files.join("orders.ndjson");
         fs::write(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n").expect("written");
         let text = format!("name: a\ninputs: {{orders: {{file: {{path: '{}'}}}}}}", path.display());
@@ -209,7 +210,7 @@ fn file_with_a_mistake_waits_for_its_correction() {
 #[test]
 fn link_that_leads_out_of_the_allowed_directory_is_not_followed() {
     within("a link that leads out of the allowed directory is not followed", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (files, secret) = (scratch.path().join("files"), scratch.path().join("secret"));
         fs::create_dir(&files).expect("created");
         fs::write(&secret, "1\n").expect("written");
@@ -225,7 +226,7 @@ fn link_that_leads_out_of_the_allowed_directory_is_not_followed() {
 
 #[test]
 fn inputs_need_the_operators_permission() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let kinds = reading(scratch.path());
     let mistakes = |input: &str| {
         let text = format!("name: a\ninputs: {{it: {input}}}");
@@ -251,11 +252,11 @@ fn inputs_need_the_operators_permission() {
 #[test]
 fn file_input_continues_once_its_positions_can_be_read() {
     within("a file input continues once its positions can be read", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let (logs, place) = (scratch.path().join("logs"), scratch.path().join("orders"));
-        fs::create_dir(&logs).expect("created");
+        let scratch = new_directory();
+        let logs = input_directory(&scratch);
+        let place = scratch.path().join("orders");
         let kinds = reading(&logs);
-        let log = logs.canonicalize().expect("there").join("orders.log");
+        let log = logs.join("orders.log");
         append(&log, "1\n");
         let text = format!("name: orders\ninputs: {{log: {{file: {{path: '{}'}}}}}}", log.display());
         events(&create(&place, &text, &kinds), 1);
@@ -263,7 +264,7 @@ fn file_input_continues_once_its_positions_can_be_read() {
         let (stored, aside) = (place.join("inputs/log.json"), scratch.path().join("aside"));
         fs::rename(&stored, &aside).expect("moved");
         append(&log, "2\n");
-        let pipeline = Pipeline::open(&place, &kinds).expect("opened");
+        let pipeline = reopen(&place, &kinds);
         let input = wait(&pipeline, "the input waits", |input| input.state == InputState::Waiting);
         assert!(input.last_error.is_some_and(|error| error.contains("log.json")));
 

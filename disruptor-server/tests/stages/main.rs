@@ -20,47 +20,86 @@ use std::time::Duration;
 
 use disruptor_engine::config::Document;
 use disruptor_engine::{BoxError, Event, Outcome, Start};
-use disruptor_server::api::{Definition, PipelineState};
-use disruptor_server::pipeline::{Allowed, Pipeline, Reader, StageKinds, Verdict};
+use disruptor_server::api::{Definition, PipelineState, StageStatus};
+use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds, Verdict};
 use target::Target;
-use testkit::{LONG, Patience, within};
+use tempfile::TempDir;
+use testkit::{LONG, Patience, until, within};
 
 fn definition(text: &str) -> Definition {
     Document::parse("", text.as_bytes()).and_then(|document| document.get()).expect("valid")
+}
+
+fn new_directory() -> TempDir {
+    tempfile::tempdir().expect("a directory")
+}
+
+/// Creates a pipeline with the default kinds of stages, in a new directory.
+fn create_fresh(text: &str) -> (TempDir, Pipeline) {
+    let scratch = new_directory();
+    let pipeline = create(scratch.path(), text, &StageKinds::default());
+    (scratch, pipeline)
+}
+
+/// Returns the status of the first stage.
+fn first_stage(pipeline: &Pipeline) -> StageStatus {
+    pipeline.report().stages.remove(0)
+}
+
+/// Publishes the events, and waits until every stage has handled them.
+fn process(pipeline: &Pipeline, events: impl IntoIterator<Item: ToString>) {
+    publish(pipeline, events);
+    settle(pipeline);
+}
+
+fn reopen(directory: &Path, kinds: &StageKinds) -> Pipeline {
+    Pipeline::open(directory, kinds).expect("opened")
+}
+
+/// Stops the stages, and checks that none is still busy.
+#[track_caller]
+fn stop(pipeline: &Pipeline) {
+    assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
 }
 
 fn create(directory: &Path, text: &str, kinds: &StageKinds) -> Pipeline {
     Pipeline::new(directory, definition(text), kinds).expect("created")
 }
 
-fn publish(pipeline: &Pipeline, events: impl IntoIterator<Item = String>) {
+fn publish(pipeline: &Pipeline, events: impl IntoIterator<Item: ToString>) {
     let mut publisher = pipeline.stream().publisher();
-    let receipts: Vec<_> =
-        events.into_iter().map(|event| publisher.publish(event.as_str()).expect("published")).collect();
+    let receipts: Vec<_> = events
+        .into_iter()
+        .map(|event| publisher.publish(event.to_string().as_str()).expect("published"))
+        .collect();
     receipts.last().expect("an event").wait().expect("committed");
 }
 
-fn allowing(targets: &[&Target]) -> StageKinds {
+fn permitting(allowed: Allowed) -> StageKinds {
     let mut kinds = StageKinds::default();
-    let targets = targets.iter().map(|target| target.address.to_string()).collect();
-    kinds.allow(&Allowed { targets, ..Allowed::default() }).expect("valid");
+    kinds.allow(&allowed).expect("valid");
     kinds
+}
+
+fn calling(target: impl ToString) -> StageKinds {
+    permitting(Allowed { targets: vec![target.to_string()], ..Allowed::default() })
+}
+
+fn allowing(targets: &[&Target]) -> StageKinds {
+    let targets = targets.iter().map(|target| target.address.to_string()).collect();
+    permitting(Allowed { targets, ..Allowed::default() })
 }
 
 /// Waits until every stage has handled all events.
 fn settle(pipeline: &Pipeline) {
-    let mut patience = Patience::default();
-    while pipeline.report().stages.iter().any(|stage| stage.lag > 0) {
-        patience.check("the stages handle all events");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    until("the stages handle all events", || pipeline.report().stages.iter().all(|stage| stage.lag == 0));
 }
 
 /// Waits until the first stage shows an error with this text, and returns it.
 fn await_error(pipeline: &Pipeline, part: &str) -> String {
     let mut patience = Patience::default();
     loop {
-        match pipeline.report().stages[0].last_error.clone() {
+        match first_stage(pipeline).last_error {
             Some(error) if error.contains(part) => return error,
             _ => patience.check(part),
         }
@@ -81,7 +120,8 @@ fn data(line: &str) -> serde_json::Value {
     serde_json::from_str::<serde_json::Value>(line).expect("JSON")["data"].take()
 }
 
-fn read_all(mut reader: Reader) -> Vec<(i64, String)> {
+fn read_all(pipeline: &Pipeline, after: Option<&str>) -> Vec<(i64, String)> {
+    let mut reader = pipeline.reader(after, Start::First).expect("a stage");
     let mut events = Vec::new();
     while let Some(event) = reader.try_next().expect("readable") {
         events.push((event.sequence, String::from_utf8(event.payload().to_vec()).expect("UTF-8")));
@@ -89,26 +129,29 @@ fn read_all(mut reader: Reader) -> Vec<(i64, String)> {
     events
 }
 
+/// Returns the data of the events that have passed a stage, or of all events.
+fn payloads(pipeline: &Pipeline, after: Option<&str>) -> Vec<String> {
+    read_all(pipeline, after).into_iter().map(|it| it.1).collect()
+}
+
 #[test]
 fn filters_and_maps_change_what_later_stages_and_readers_get() {
     within("filters and maps change what later stages and readers get", || {
-        let scratch = tempfile::tempdir().expect("a directory");
         let text = "name: orders\nflow: < journal -> check -> hide -> save >\nstages:\n  check: {filter: .n \
         % 2 == 1}\n  \
                     hide: {map: 'del(.card) | .seen = $sequence'}\n  save: {file: {}}\n";
-        let pipeline = create(scratch.path(), text, &StageKinds::default());
-        publish(&pipeline, (0..10).map(|n| format!("{{\"n\": {n}, \"card\": 5}}")));
-        settle(&pipeline);
+        let (scratch, pipeline) = create_fresh(text);
+        process(&pipeline, (0..10).map(|n| format!("{{\"n\": {n}, \"card\": 5}}")));
         let written: Vec<_> =
             lines(&scratch.path().join("files/save")).iter().map(|line| data(line)).collect();
         let expected: Vec<_> =
             (0..10).filter(|n| n % 2 == 1).map(|n| serde_json::json!({"n": n, "seen": n})).collect();
         assert_eq!(written, expected);
-        let seen = read_all(pipeline.reader(Some("hide"), Start::First).expect("a stage"));
+        let seen = read_all(&pipeline, Some("hide"));
         assert_eq!((seen.len(), &seen[0]), (5, &(1, "{\"n\":1,\"seen\":1}".to_owned())));
-        let checked = read_all(pipeline.reader(Some("check"), Start::First).expect("a stage"));
+        let checked = read_all(&pipeline, Some("check"));
         assert_eq!(checked[0], (1, "{\"n\": 1, \"card\": 5}".to_owned()), "a filter changes nothing");
-        assert_eq!(read_all(pipeline.reader(None, Start::First).expect("the journal")).len(), 10);
+        assert_eq!(read_all(&pipeline, None).len(), 10);
         let status = pipeline.report();
         let counts =
             |at: usize| (status.stages[at].handled, status.stages[at].withheld, status.stages[at].failed);
@@ -120,29 +163,25 @@ fn filters_and_maps_change_what_later_stages_and_readers_get() {
 #[test]
 fn deeply_nested_events_do_not_overflow_the_stack() {
     within("deeply nested events don't overflow the stack", || {
-        let scratch = tempfile::tempdir().expect("a directory");
         let text = "name: orders\nflow: < a -> b -> save >\nstages:\n  a: {map: 'walk(.)'}\n  \
                     b: {filter: '. == . and ([..] | length > 0)'}\n  save: {file: {}}\n";
-        let pipeline = create(scratch.path(), text, &StageKinds::default());
+        let (_scratch, pipeline) = create_fresh(text);
         let nested = |depth: usize| "[".repeat(depth) + &"]".repeat(depth);
-        publish(&pipeline, [nested(500), nested(100_000), nested(1)]);
-        settle(&pipeline);
+        process(&pipeline, [nested(500), nested(100_000), nested(1)]);
         let status = pipeline.report();
         assert_eq!([0, 1, 2].map(|stage| status.stages[stage].handled), [2, 2, 2]);
         assert_eq!(status.stages[0].failed, 1);
-        assert_eq!(read_all(pipeline.reader(Some("b"), Start::First).expect("a stage")).len(), 2);
+        assert_eq!(read_all(&pipeline, Some("b")).len(), 2);
     });
 }
 
 #[test]
 fn an_event_that_a_filter_cannot_handle_becomes_a_dead_letter() {
     within("an event that a filter cannot handle becomes a dead letter", || {
-        let scratch = tempfile::tempdir().expect("a directory");
         let text =
             "name: orders\nflow: < check -> save >\nstages: {check: {map: '.n + 1'}, save: {file: {}}}";
-        let pipeline = create(scratch.path(), text, &StageKinds::default());
-        publish(&pipeline, ["{\"n\": 1}", "no JSON", "{\"n\": \"a\"}", "{\"n\": 2}"].map(str::to_owned));
-        settle(&pipeline);
+        let (scratch, pipeline) = create_fresh(text);
+        process(&pipeline, ["{\"n\": 1}", "no JSON", "{\"n\": \"a\"}", "{\"n\": 2}"]);
         assert_eq!(lines(&scratch.path().join("files/save")).len(), 2);
         let mut reasons = Vec::new();
         let letters = pipeline.stream().dead_letters().expect("opened");
@@ -151,14 +190,14 @@ fn an_event_that_a_filter_cannot_handle_becomes_a_dead_letter() {
             .expect("readable");
         assert_eq!(reasons.iter().map(|(sequence, _)| *sequence).collect::<Vec<_>>(), [1, 2]);
         assert!(reasons[0].1.contains("not JSON") && reasons[1].1.contains("cannot be added"), "{reasons:?}");
-        assert_eq!(pipeline.report().stages[0].failed, 2);
+        assert_eq!(first_stage(&pipeline).failed, 2);
     });
 }
 
 #[test]
 fn stages_continue_after_a_restart_and_files_have_each_event_once() {
     within("stages continue after a restart, and files have each event once", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let target = Target::start(|_| "200 OK".to_owned());
         let kinds = allowing(&[&target]);
         let text = format!(
@@ -169,16 +208,13 @@ fn stages_continue_after_a_restart_and_files_have_each_event_once() {
         );
         let directory = scratch.path().join("orders");
         for round in 0..4 {
-            let pipeline = if round == 0 {
-                create(&directory, &text, &kinds)
-            } else {
-                Pipeline::open(&directory, &kinds).expect("opened")
-            };
-            publish(&pipeline, (round * 50..(round + 1) * 50).map(|n| format!("{n}")));
+            let pipeline =
+                if round == 0 { create(&directory, &text, &kinds) } else { reopen(&directory, &kinds) };
+            publish(&pipeline, round * 50..(round + 1) * 50);
             if round == 3 {
                 settle(&pipeline);
             }
-            assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
+            stop(&pipeline);
         }
         let files = directory.join("files/save");
         // A crash may have left a partial line, and the stored position may lag behind the file.
@@ -187,7 +223,7 @@ fn stages_continue_after_a_restart_and_files_have_each_event_once() {
         let text = fs::read_to_string(&newest).expect("readable");
         fs::write(&newest, &text[..text.len() - 5]).expect("written");
         fs::remove_dir_all(directory.join("stream/consumers/save")).expect("removed");
-        let pipeline = Pipeline::open(&directory, &kinds).expect("opened");
+        let pipeline = reopen(&directory, &kinds);
         settle(&pipeline);
         let numbers: Vec<_> =
             lines(&files).iter().map(|line| data(line).as_i64().expect("a number")).collect();
@@ -209,7 +245,7 @@ fn stages_continue_after_a_restart_and_files_have_each_event_once() {
 #[test]
 fn webhook_repeats_what_can_succeed_and_gives_up_on_the_rest() {
     within("a webhook repeats what can succeed, and gives up on the rest", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let mut busy = 2;
         let target = Target::start(move |request| match request.body.as_str() {
             "\"slow\"" if busy > 0 => {
@@ -227,20 +263,19 @@ fn webhook_repeats_what_can_succeed_and_gives_up_on_the_rest() {
             target.url()
         );
         let pipeline = create(scratch.path(), &text, &allowing(&[&target]));
-        publish(&pipeline, ["slow", "bad", "broken", "good"].map(|text| format!("\"{text}\"")));
-        settle(&pipeline);
+        process(&pipeline, ["slow", "bad", "broken", "good"].map(|text| format!("\"{text}\"")));
         let requests = target.rest();
         let bodies: Vec<_> = requests.iter().map(|request| request.body.trim_matches('"')).collect();
         assert_eq!(bodies, ["slow", "slow", "slow", "bad", "broken", "broken", "good"]);
         assert_eq!(requests[0].header("authorization"), Some("Bearer secret"));
         assert_eq!(requests[6].header("disruptor-sequence"), Some("3"));
-        let status = &pipeline.report().stages[0];
+        let status = first_stage(&pipeline);
         assert_eq!((status.handled, status.failed), (2, 2));
         assert!(status.last_error.as_ref().expect("one").contains("500 Internal Server Error: words"));
         let shown = serde_json::to_string(pipeline.spec()).expect("JSON") + &format!("{:?}", pipeline.spec());
         assert!(!shown.replace("secret: None", "").contains("secret"), "{shown}");
         drop(pipeline);
-        let stored = Pipeline::open(scratch.path(), &allowing(&[&target])).expect("opened");
+        let stored = reopen(scratch.path(), &allowing(&[&target]));
         assert_eq!(stored.spec(), &definition(&text));
     });
 }
@@ -248,7 +283,7 @@ fn webhook_repeats_what_can_succeed_and_gives_up_on_the_rest() {
 #[test]
 fn webhook_follows_no_redirect_and_calls_only_allowed_targets() {
     within("a webhook follows no redirect, and calls only allowed targets", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let other = Target::start(|_| "200 OK".to_owned());
         let elsewhere = other.url();
         let target = Target::start(move |_| format!("307 Temporary Redirect\r\nlocation: {elsewhere}"));
@@ -261,21 +296,21 @@ fn webhook_follows_no_redirect_and_calls_only_allowed_targets() {
         assert!(refused[0].help.as_ref().expect("a remedy").contains("allow.targets"));
 
         let pipeline = create(scratch.path(), &text(&target), &allowing(&[&target, &other]));
-        publish(&pipeline, ["1".to_owned()]);
+        publish(&pipeline, ["1"]);
         target.next();
         target.next();
-        let error = pipeline.report().stages[0].last_error.clone().expect("one");
+        let error = first_stage(&pipeline).last_error.expect("one");
         assert!(error.contains("redirects to") && error.contains("change its `url`"), "{error}");
         assert_eq!(other.rest(), []);
         // The stage is still waiting, but it can be stopped anyway.
-        assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
+        stop(&pipeline);
     });
 }
 
 #[test]
 fn webhook_trusts_the_authorities_that_the_operator_names() {
     within("a webhook trusts the authorities that the operator names", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let own = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
         let key = rustls::pki_types::PrivateKeyDer::try_from(own.signing_key.serialize_der()).expect("a key");
         #[expect(deprecated, reason = "as in the server")]
@@ -294,14 +329,8 @@ fn webhook_trusts_the_authorities_that_the_operator_names() {
         let mut allowed = Allowed { targets: vec![format!("localhost:{port}")], ..Allowed::default() };
         kinds.allow(&allowed).expect("valid");
         let pipeline = create(&scratch.path().join("orders"), &text, &kinds);
-        publish(&pipeline, ["1".to_owned()]);
-        let mut patience = Patience::default();
-        let error = loop {
-            if let Some(error) = pipeline.report().stages[0].last_error.clone() {
-                break error;
-            }
-            patience.check("the certificate is refused");
-        };
+        publish(&pipeline, ["1"]);
+        let error = await_error(&pipeline, "");
         assert!(error.contains("cannot reach the target") && error.contains("certificate"), "{error}");
         drop(pipeline);
 
@@ -309,7 +338,7 @@ fn webhook_trusts_the_authorities_that_the_operator_names() {
         fs::write(&file, own.cert.pem()).expect("written");
         allowed.ca_files = vec![file];
         kinds.allow(&allowed).expect("valid");
-        let pipeline = Pipeline::open(&scratch.path().join("orders"), &kinds).expect("opened");
+        let pipeline = reopen(&scratch.path().join("orders"), &kinds);
         assert_eq!(target.next().body, "1");
         settle(&pipeline);
     });
@@ -318,7 +347,7 @@ fn webhook_trusts_the_authorities_that_the_operator_names() {
 #[test]
 fn a_stuck_stage_blocks_neither_deletion_nor_other_pipelines() {
     within("a stuck stage blocks neither deletion nor other pipelines", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let (begun, is_stuck) = channel();
         let (release, released) = sync_channel::<()>(0);
         let (begun, released) = (Mutex::new(begun), Arc::new(Mutex::new(released)));
@@ -335,20 +364,18 @@ fn a_stuck_stage_blocks_neither_deletion_nor_other_pipelines() {
         });
         let [stuck, fine] = ["stuck", "fine"]
             .map(|name| create(&scratch.path().join(name), &format!("name: {name}\nflow: < risk >"), &kinds));
-        publish(&stuck, ["stuck".to_owned()]);
+        publish(&stuck, ["stuck"]);
         is_stuck.recv_timeout(LONG).expect("it begins");
         assert_eq!(stuck.stop(Duration::from_millis(5)), ["risk"]);
-        assert!(stuck.report().stages[0].busy_for.is_some());
+        assert!(first_stage(&stuck).busy_for.is_some());
         stuck.remove().expect("deleted");
         assert!(!scratch.path().join("stuck").exists());
         drop(stuck);
-        publish(&fine, ["a".to_owned()]);
-        settle(&fine);
+        process(&fine, ["a"]);
 
         let again = create(&scratch.path().join("stuck"), "name: stuck\nflow: < risk >", &kinds);
         release.send(()).expect("it waits");
-        publish(&again, ["a".to_owned()]);
-        settle(&again);
+        process(&again, ["a"]);
         assert_eq!(again.report().events, 1);
     });
 }
@@ -356,7 +383,7 @@ fn a_stuck_stage_blocks_neither_deletion_nor_other_pipelines() {
 #[test]
 fn own_stages_can_reject_fail_and_panic() {
     within("own stages can reject, fail and panic", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let mut kinds = StageKinds::default();
         let attempts = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&attempts);
@@ -397,10 +424,9 @@ fn own_stages_can_reject_fail_and_panic() {
 #[test]
 fn outcome_of_a_filtered_event_names_the_filter() {
     within("the outcome of a filtered event names the filter", || {
-        let scratch = tempfile::tempdir().expect("a directory");
         let text =
             "name: orders\nflow: < check -> save >\nstages: {check: {filter: . > 1}, save: {file: {}}}";
-        let pipeline = create(scratch.path(), text, &StageKinds::default());
+        let (_scratch, pipeline) = create_fresh(text);
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let receipt = pipeline.stream().publisher().publish("1").expect("published");
         let outcome = |stage| runtime.block_on(pipeline.outcome(&receipt, stage)).expect("committed");
@@ -412,18 +438,16 @@ fn outcome_of_a_filtered_event_names_the_filter() {
 #[test]
 fn stopped_stages_continue_when_they_start_again() {
     within("stopped stages continue when they start again", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let pipeline =
-            create(scratch.path(), "name: orders\nstages: {save: {file: {}}}", &StageKinds::default());
+        let (scratch, pipeline) = create_fresh("name: orders\nstages: {save: {file: {}}}");
         for round in 0..200 {
             // With a zero timeout, some stages are restarted while they are still stopping.
             pipeline.stop(if round % 2 == 0 { Duration::ZERO } else { LONG });
             pipeline.start();
         }
-        assert_eq!(pipeline.report().stages[0].last_error, None);
+        assert_eq!(first_stage(&pipeline).last_error, None);
         pipeline.stop(LONG);
         assert_eq!(pipeline.report().state, PipelineState::Stopped);
-        publish(&pipeline, ["1".to_owned()]);
+        publish(&pipeline, ["1"]);
         pipeline.start();
         settle(&pipeline);
         assert_eq!(lines(&scratch.path().join("files/save")).len(), 1);
@@ -433,12 +457,11 @@ fn stopped_stages_continue_when_they_start_again() {
 #[test]
 fn a_removed_stage_whose_consumer_has_stayed_loses_it_when_the_pipeline_is_next_opened() {
     within("a removed stage whose consumer has stayed loses it when the pipeline is next opened", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let kinds = StageKinds::default();
         let pipeline = create(scratch.path(), "name: orders\nstages: {check: {filter: . > 1}}", &kinds);
-        publish(&pipeline, ["1".to_owned()]);
-        settle(&pipeline);
-        assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
+        process(&pipeline, ["1"]);
+        stop(&pipeline);
         drop(pipeline);
 
         // A consumer's directory is renamed to this name before it is removed.
@@ -448,7 +471,7 @@ fn a_removed_stage_whose_consumer_has_stayed_loses_it_when_the_pipeline_is_next_
         assert!(scratch.path().join("stream/consumers/check").exists());
         fs::remove_file(&obstacle).expect("removed");
 
-        let pipeline = Pipeline::open(scratch.path(), &kinds).expect("opened");
+        let pipeline = reopen(scratch.path(), &kinds);
         assert!(pipeline.stream().consumers().is_empty());
         assert!(!scratch.path().join("previous.json").exists());
     });
@@ -512,7 +535,7 @@ fn mistakes_in_a_flow_are_explained() {
 
 #[test]
 fn single_producer_gives_one_turn_at_a_time() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let kinds = StageKinds::default();
     let single = create(&scratch.path().join("a"), "{\"name\": \"a\", \"producers\": \"single\"}", &kinds);
     let turn = single.turn().expect("nobody publishes");
@@ -526,7 +549,7 @@ fn single_producer_gives_one_turn_at_a_time() {
 
 #[test]
 fn topology_is_drawn() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let text = "name: orders\nflow: < (save, check -> notify) >\nstages:\n  save: {file: {}}\n  notify: \
     {file: {}}\n  check: \
                 {filter: .a}\n";

@@ -10,9 +10,12 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
 use serde_json::{Value, json};
-use testkit::{LONG, Nats, Patience, within};
+use testkit::{LONG, Nats, within};
 
-use crate::{await_error, create, definition, publish, settle};
+use crate::{
+    await_error, calling, create, definition, first_stage, new_directory, process, publish, reopen, settle,
+    stop,
+};
 
 /// A nats-server with JetStream that requires a login.
 struct Server {
@@ -59,10 +62,7 @@ impl Server {
     }
 
     fn kinds(&self) -> StageKinds {
-        let mut kinds = StageKinds::default();
-        let targets = vec![format!("127.0.0.1:{}", self.port)];
-        kinds.allow(&Allowed { targets, ..Allowed::default() }).expect("valid");
-        kinds
+        calling(format!("127.0.0.1:{}", self.port))
     }
 
     fn text(&self, more: &str) -> String {
@@ -117,12 +117,11 @@ impl Client {
 #[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn nats_gets_events_in_order() {
     within("NATS gets events in order", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let server = Server::start(scratch.path());
         let mut subscriber = server.subscribe("orders.>");
         let pipeline = create(&scratch.path().join("orders"), &server.text(", batch: 7"), &server.kinds());
-        publish(&pipeline, (0..100).map(|n| n.to_string()));
-        settle(&pipeline);
+        process(&pipeline, 0..100);
         for n in 0..100 {
             let Message { subject, headers, payload } = subscriber.next();
             assert_eq!((subject.as_str(), payload), ("orders.new", n.to_string()));
@@ -137,37 +136,28 @@ fn nats_gets_events_in_order() {
 #[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
     within("JetStream has each event once after restarts on both sides", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let mut server = Server::start(scratch.path());
         let place = scratch.path().join("orders");
         let (text, kinds) = (server.text(", jetstream: true, timeout: 500 ms"), server.kinds());
         let pipeline = create(&place, &text, &kinds);
-        publish(&pipeline, (0..10).map(|n| n.to_string()));
-        let mut patience = Patience::default();
-        while !pipeline.report().stages[0]
-            .last_error
-            .as_ref()
-            .is_some_and(|it| it.contains("no JetStream stream"))
-        {
-            patience.check("the stage says that there is no stream");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        publish(&pipeline, 0..10);
+        await_error(&pipeline, "no JetStream stream");
         server.jetstream("CREATE", &json!({"name": "ORDERS", "subjects": ["orders.>"]}));
         settle(&pipeline);
 
         // The NATS server is down for a while.
         server.nats.kill();
-        publish(&pipeline, (10..20).map(|n| n.to_string()));
+        publish(&pipeline, 10..20);
         server.nats.resume();
         settle(&pipeline);
 
         // Simulate a crash before the position was stored.
-        assert_eq!(pipeline.stop(LONG), Vec::<String>::new());
+        stop(&pipeline);
         drop(pipeline);
         fs::remove_dir_all(place.join("stream/consumers/notify")).expect("removed");
-        let pipeline = Pipeline::open(&place, &kinds).expect("opened");
-        publish(&pipeline, ["20".to_owned()]);
-        settle(&pipeline);
+        let pipeline = reopen(&place, &kinds);
+        process(&pipeline, ["20"]);
         let count = server.jetstream("INFO", &json!({}))["state"]["messages"].as_u64().expect("a count");
         let found: Vec<_> = (1..=count).map(|sequence| server.stored(sequence)).collect();
         assert_eq!(found, (0..=20).map(|n| n.to_string()).collect::<Vec<_>>());
@@ -185,7 +175,7 @@ authorization: {users: [
 #[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
     within("the permission to publish is enough, and refusals aren't handled", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let server = Server::start_with(scratch.path(), RESTRICTED);
         let mut subscriber = server.subscribe("orders.>");
         let start = |name: &str, text: String| {
@@ -201,11 +191,11 @@ fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
         ] {
             let refused = start(name, text);
             await_error(&refused, error);
-            assert_eq!(refused.report().stages[0].position, 0, "{name}");
+            assert_eq!(first_stage(&refused).position, 0, "{name}");
         }
         let allowed = start("allowed", server.text(""));
         settle(&allowed);
-        let status = &allowed.report().stages[0];
+        let status = first_stage(&allowed);
         assert_eq!((status.handled, status.failed), (2, 1), "one is larger than `max_payload`");
         for expected in ["1", "3"] {
             assert_eq!(subscriber.next().payload, expected);
@@ -217,7 +207,7 @@ fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
 #[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
     within("a full stream makes the stage wait, and a large message doesn't", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let server = Server::start(scratch.path());
         let stream = json!({
             "name": "ORDERS", "subjects": ["orders.>"], "max_msgs": 1, "max_msg_size": 200, "discard": "new",
@@ -226,18 +216,17 @@ fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
         server.jetstream("CREATE", &stream);
         let text = server.text(", jetstream: true");
         let pipeline = create(&scratch.path().join("orders"), &text, &server.kinds());
-        publish(&pipeline, ["1".repeat(300)]);
-        settle(&pipeline);
-        assert_eq!(pipeline.report().stages[0].failed, 1);
+        process(&pipeline, ["1".repeat(300)]);
+        assert_eq!(first_stage(&pipeline).failed, 1);
         // The JetStream stream accepts the first event of this batch, and the event's id soon leaves the
         // duplicate window.
         pipeline.stop(LONG);
-        publish(&pipeline, ["2".to_owned(), "3".to_owned()]);
+        publish(&pipeline, ["2", "3"]);
         pipeline.start();
         await_error(&pipeline, "maximum messages");
         server.jetstream("PURGE", &json!({}));
         settle(&pipeline);
-        let status = &pipeline.report().stages[0];
+        let status = first_stage(&pipeline);
         assert_eq!((status.handled, status.failed), (2, 0));
         assert_eq!(server.stored(2), "3");
     });
@@ -247,7 +236,7 @@ fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
 #[ignore = "needs nats-server: ci/nats sets NATS_SERVER"]
 fn tls_needs_a_trusted_certificate() {
     within("TLS needs a trusted certificate", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
         let (certificate, key) = (scratch.path().join("cert.pem"), scratch.path().join("key.pem"));
         fs::write(&certificate, own.cert.pem()).expect("written");
@@ -256,15 +245,15 @@ fn tls_needs_a_trusted_certificate() {
         let server = Server::start_with(scratch.path(), &config);
         let (place, mut kinds) = (scratch.path().join("orders"), server.kinds());
         let pipeline = create(&place, &server.text("").replace("nats://", "tls://"), &kinds);
-        publish(&pipeline, ["1".to_owned()]);
+        publish(&pipeline, ["1"]);
         await_error(&pipeline, "certificate");
         pipeline.stop(LONG);
         drop(pipeline);
         let targets = vec!["127.0.0.1".to_owned()];
         kinds.allow(&Allowed { targets, ca_files: vec![certificate], ..Allowed::default() }).expect("valid");
-        let pipeline = Pipeline::open(&place, &kinds).expect("opened");
+        let pipeline = reopen(&place, &kinds);
         settle(&pipeline);
-        assert_eq!(pipeline.report().stages[0].handled, 1);
+        assert_eq!(first_stage(&pipeline).handled, 1);
     });
 }
 
@@ -272,9 +261,7 @@ fn tls_needs_a_trusted_certificate() {
 fn nats_needs_the_operators_permission_and_a_right_definition() {
     let mistakes = |stage: &str| {
         let text = format!("name: a\nstages: {{notify: {{nats: {stage}}}}}");
-        let mut kinds = StageKinds::default();
-        let targets = vec!["127.0.0.1:4222".to_owned()];
-        kinds.allow(&Allowed { targets, ..Allowed::default() }).expect("valid");
+        let kinds = calling("127.0.0.1:4222");
         let problems = Pipeline::validate(&definition(&text), &kinds).err().unwrap_or_default();
         let place = |it: &disruptor_server::api::Problem| it.pointer.clone().expect("a place");
         problems.iter().map(|it| place(it).replace("/stages/notify/nats/", "")).collect::<Vec<_>>()

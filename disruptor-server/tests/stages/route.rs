@@ -2,21 +2,19 @@
 
 use std::fs;
 
-use disruptor_engine::{Message, Start};
+use disruptor_engine::Message;
 use disruptor_server::pipeline::{Pipeline, StageKinds};
-use testkit::{LONG, Patience, within};
+use testkit::{LONG, within};
 
-use crate::{create, definition, publish, read_all, settle};
-
-/// Returns the data of all events.
-fn events(pipeline: &Pipeline) -> Vec<String> {
-    read_all(pipeline.reader(None, Start::First).expect("the journal")).into_iter().map(|it| it.1).collect()
-}
+use crate::{
+    await_error, create, definition, first_stage, new_directory, payloads, process, publish, reopen, settle,
+    stop,
+};
 
 #[test]
 fn routed_events_arrive_once_also_after_a_crash() {
     within("routed events arrive once, also after a crash", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let kinds = StageKinds::default();
         let [eu, rest] = ["eu", "rest"]
             .map(|name| create(&scratch.path().join(name), &format!("{{\"name\": \"{name}\"}}"), &kinds));
@@ -24,58 +22,50 @@ fn routed_events_arrive_once_also_after_a_crash() {
                     spread: {route: {by: .region, cases: {eu: eu, '7': eu}, to: rest, when: '.n > 1'}}\n";
         let orders = create(&scratch.path().join("orders"), text, &kinds);
         let regions = ["\"eu\"", "\"us\"", "7", "null", "\"eu\""];
-        publish(&orders, (0..100).map(|n| format!("{{\"n\":{n},\"card\":5,\"region\":{}}}", regions[n % 5])));
-        settle(&orders);
-        assert_eq!(orders.stop(LONG), Vec::<String>::new());
+        process(&orders, (0..100).map(|n| format!("{{\"n\":{n},\"card\":5,\"region\":{}}}", regions[n % 5])));
+        stop(&orders);
         drop(orders);
 
         // Simulate a crash before the position was stored.
         fs::remove_dir_all(scratch.path().join("orders/stream/consumers/spread")).expect("removed");
-        let orders = Pipeline::open(&scratch.path().join("orders"), &kinds).expect("opened");
+        let orders = reopen(&scratch.path().join("orders"), &kinds);
         settle(&orders);
         let expected = |is_eu: bool| {
             let fits = move |n: &usize| *n > 1 && [0, 2, 4].contains(&(n % 5)) == is_eu;
             let event = |n: usize| format!("{{\"n\":{n},\"region\":{}}}", regions[n % 5]);
             (0..100).filter(fits).map(event).collect::<Vec<_>>()
         };
-        assert_eq!(events(&eu), expected(true));
-        assert_eq!(events(&rest), expected(false));
+        assert_eq!(payloads(&eu, None), expected(true));
+        assert_eq!(payloads(&rest, None), expected(false));
     });
 }
 
 #[test]
 fn events_for_a_missing_pipeline_wait_and_say_so() {
     within("events for a missing pipeline wait, and say so", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let kinds = StageKinds::default();
         let place = |name: &str| scratch.path().join(name);
         let orders = create(&place("orders"), "name: orders\nstages: {copy: {route: {to: audit}}}", &kinds);
-        publish(&orders, ["1".to_owned()]);
-        let mut patience = Patience::default();
-        let error = loop {
-            if let Some(error) = orders.report().stages[0].last_error.clone() {
-                break error;
-            }
-            patience.check("the stage says what is missing");
-        };
+        publish(&orders, ["1"]);
+        let error = await_error(&orders, "");
         assert!(error.contains("there is no pipeline `audit`") && error.contains("create it"), "{error}");
         let audit = create(&place("audit"), "{\"name\": \"audit\"}", &kinds);
         settle(&orders);
-        assert_eq!(events(&audit), ["1"]);
+        assert_eq!(payloads(&audit, None), ["1"]);
         // If the pipeline is recreated under the same name, it receives the later events.
         audit.remove().expect("deleted");
         drop(audit);
         let audit = create(&place("audit"), "{\"name\": \"audit\"}", &kinds);
-        publish(&orders, ["2".to_owned()]);
-        settle(&orders);
-        assert_eq!(events(&audit), ["2"]);
+        process(&orders, ["2"]);
+        assert_eq!(payloads(&audit, None), ["2"]);
     });
 }
 
 #[test]
 fn recreated_pipeline_in_the_middle_does_not_repeat_ids() {
     within("a recreated pipeline in the middle doesn't repeat ids", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let kinds = StageKinds::default();
         let route = |from: &str, to: &str| {
             let text = format!("name: {from}\nstages: {{copy: {{route: {{to: {to}}}}}}}");
@@ -96,14 +86,14 @@ fn recreated_pipeline_in_the_middle_does_not_repeat_ids() {
             middle.stop(LONG);
             middle.remove().expect("deleted");
         }
-        assert_eq!(events(&last), ["1", "2"]);
+        assert_eq!(payloads(&last, None), ["1", "2"]);
     });
 }
 
 #[test]
 fn target_gets_a_batch_once_while_another_target_fails() {
     within("a target gets a batch once while another target fails", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let kinds = StageKinds::default();
         let create = |name: &str, more: &str| {
             create(&scratch.path().join(name), &format!("name: {name}\n{more}"), &kinds)
@@ -112,10 +102,10 @@ fn target_gets_a_batch_once_while_another_target_fails() {
         let turn = b.turn();
         let orders = create("orders", "stages: {spread: {route: {by: ., cases: {'1': a, '2': b}}}}");
         orders.stop(LONG);
-        publish(&orders, ["1", "2"].map(str::to_owned));
+        publish(&orders, ["1", "2"]);
         orders.start();
-        crate::await_error(&orders, "single producer");
-        assert_eq!(events(&a), ["1"]);
+        await_error(&orders, "single producer");
+        assert_eq!(payloads(&a, None), ["1"]);
         // Recreate the target, so that it no longer knows the ids that it has received. The same happens once
         // a pipeline has accepted 100,000 other events.
         a.remove().expect("deleted");
@@ -123,13 +113,13 @@ fn target_gets_a_batch_once_while_another_target_fails() {
         let a = create("a", "");
         drop(turn);
         settle(&orders);
-        assert_eq!((events(&a), events(&b)), (Vec::new(), vec!["2".to_owned()]));
+        assert_eq!((payloads(&a, None), payloads(&b, None)), (Vec::new(), vec!["2".to_owned()]));
     });
 }
 
 #[test]
 fn pipelines_cannot_publish_to_each_other_in_a_circle() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let kinds = StageKinds::default();
     let text = |from: &str, to: &str| format!("name: {from}\nstages: {{copy: {{route: {{to: {to}}}}}}}");
     let _a = create(&scratch.path().join("a"), &text("a", "b"), &kinds);
@@ -159,7 +149,7 @@ fn mistakes_in_a_route_have_their_place() {
 #[test]
 fn a_batch_that_a_missing_target_holds_up_follows_an_edit_of_the_route() {
     within("a batch follows an edit", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let kinds = StageKinds::default();
         let place = |name: &str| scratch.path().join(name);
         let [eu, us] = ["eu", "us"].map(|name| create(&place(name), &format!("name: {name}"), &kinds));
@@ -169,20 +159,19 @@ fn a_batch_that_a_missing_target_holds_up_follows_an_edit_of_the_route() {
         let event = |(region, n): (&str, u32)| format!("{{\"r\":\"{region}\",\"n\":{n}}}");
         let orders = create(&place("orders"), &text("us"), &kinds);
         // A target that has never existed would keep the whole batch from being sent.
-        publish(&orders, [("us", 0)].map(event));
-        settle(&orders);
-        assert_eq!(us.stop(LONG), Vec::<String>::new());
+        process(&orders, [("us", 0)].map(event));
+        stop(&us);
         us.stream().clone().close();
         let batch = [("eu", 1), ("us", 2), ("eu", 3)].map(event);
         let messages = batch.iter().map(|data| Message::new(data).json());
         orders.stream().publisher().publish_batch(messages).expect("published").wait().expect("committed");
-        testkit::until("the batch to be held up", || orders.report().stages[0].last_error.is_some());
-        assert_eq!(events(&eu), [("eu", 1), ("eu", 3)].map(event));
+        testkit::until("the batch to be held up", || first_stage(&orders).last_error.is_some());
+        assert_eq!(payloads(&eu, None), [("eu", 1), ("eu", 3)].map(event));
         drop(orders.stop(LONG));
         drop(orders);
 
         let orders = create(&place("orders"), &text("eu"), &kinds);
         settle(&orders);
-        assert_eq!(events(&eu), [("eu", 1), ("eu", 3), ("us", 2)].map(event));
+        assert_eq!(payloads(&eu, None), [("eu", 1), ("eu", 3), ("us", 2)].map(event));
     });
 }

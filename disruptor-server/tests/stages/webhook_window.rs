@@ -7,19 +7,18 @@ use std::sync::Mutex;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
-use disruptor_engine::config::Document;
-use disruptor_engine::{Message, Start};
+use disruptor_engine::Message;
 use disruptor_server::api::Definition;
-use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
+use disruptor_server::pipeline::{Pipeline, StageKinds};
 use testkit::{LONG, until, within};
 
 use crate::target::{Answer, Request, Target, serve};
-use crate::{allowing, read_all, settle};
+use crate::{allowing, calling, first_stage, new_directory, read_all, settle};
 
 fn definition(url: &str, more: &str) -> Definition {
-    let text =
-        format!("name: orders\nstages: {{notify: {{http: {{url: '{url}', max_backoff: 1 ms, {more}}}}}}}");
-    Document::parse("", text.as_bytes()).and_then(|document| document.get()).expect("valid")
+    crate::definition(&format!(
+        "name: orders\nstages: {{notify: {{http: {{url: '{url}', max_backoff: 1 ms, {more}}}}}}}"
+    ))
 }
 
 fn create(directory: &Path, url: &str, more: &str, kinds: &StageKinds) -> Pipeline {
@@ -61,8 +60,7 @@ impl Holding {
                 thread::spawn(move || serve(stream, 0, &channel().0, &Mutex::new(hold)));
             }
         });
-        let mut kinds = StageKinds::default();
-        kinds.allow(&Allowed { targets: vec![address.to_string()], ..Allowed::default() }).expect("valid");
+        let kinds = calling(address);
         Self { url: format!("http://{address}/"), kinds, requests, held: BTreeMap::new() }
     }
 
@@ -84,13 +82,13 @@ impl Holding {
 }
 
 fn position(pipeline: &Pipeline) -> u64 {
-    pipeline.report().stages[0].position
+    first_stage(pipeline).position
 }
 
 #[test]
 fn a_failing_event_holds_up_only_its_key_and_the_position() {
     within("a failing event holds up only its key and the position", || {
-        let (scratch, mut target) = (tempfile::tempdir().expect("a directory"), Holding::start());
+        let (scratch, mut target) = (new_directory(), Holding::start());
         let pipeline =
             create(scratch.path(), &target.url, "concurrency: 3, attempts: 2, timeout: 1 h", &target.kinds);
         publish(&pipeline, ["a", "a", "b", "b", "-", "-"]);
@@ -102,16 +100,16 @@ fn a_failing_event_holds_up_only_its_key_and_the_position() {
         target.respond(2, "200 OK");
         target.expect(&[0, 3]);
         target.respond(3, "200 OK");
-        until("event 5 is a dead letter", || pipeline.report().stages[0].failed == 1);
+        until("event 5 is a dead letter", || first_stage(&pipeline).failed == 1);
         assert_eq!(position(&pipeline), 0);
         assert_eq!(target.respond(0, "500 Oops").header("webhook-id"), first.header("webhook-id"));
         target.expect(&[1]);
         until("the position passes the dead letter", || position(&pipeline) == 1);
         target.respond(1, "200 OK");
         settle(&pipeline);
-        let counts = pipeline.report().stages[0].counts;
+        let counts = first_stage(&pipeline).counts;
         assert_eq!((counts.passed, counts.dead), (4, 2));
-        let passed = read_all(pipeline.reader(Some("notify"), Start::First).expect("a stage"));
+        let passed = read_all(&pipeline, Some("notify"));
         assert_eq!(passed.iter().map(|(sequence, _)| *sequence).collect::<Vec<_>>(), [1, 2, 3, 4]);
     });
 }
@@ -119,13 +117,13 @@ fn a_failing_event_holds_up_only_its_key_and_the_position() {
 #[test]
 fn a_stop_abandons_a_hanging_request_and_the_stage_resumes_at_that_event() {
     within("a stop abandons a hanging request", || {
-        let (scratch, mut target) = (tempfile::tempdir().expect("a directory"), Holding::start());
+        let (scratch, mut target) = (new_directory(), Holding::start());
         let pipeline = create(scratch.path(), &target.url, "concurrency: 3, timeout: 1 h", &target.kinds);
         publish(&pipeline, ["a", "b", "c", "b"]);
         target.expect(&[0, 1, 2]);
         target.respond(0, "200 OK");
         target.respond(2, "400 Bad");
-        until("event 2 is a dead letter", || pipeline.report().stages[0].failed == 1);
+        until("event 2 is a dead letter", || first_stage(&pipeline).failed == 1);
         until("event 0 is handled", || position(&pipeline) == 1);
         assert_eq!((pipeline.stop(LONG), position(&pipeline)), (vec![], 1));
         let abandoned = target.respond(1, "200 OK");
@@ -135,7 +133,7 @@ fn a_stop_abandons_a_hanging_request_and_the_stage_resumes_at_that_event() {
         target.expect(&[3]);
         target.respond(3, "200 OK");
         settle(&pipeline);
-        let counts = pipeline.report().stages[0].counts;
+        let counts = first_stage(&pipeline).counts;
         assert_eq!((counts.passed, counts.dead), (3, 1));
     });
 }
@@ -143,7 +141,7 @@ fn a_stop_abandons_a_hanging_request_and_the_stage_resumes_at_that_event() {
 #[test]
 fn each_key_keeps_its_order_through_random_failures() {
     within("each key keeps its order through random failures", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = new_directory();
         let mut random = fastrand::Rng::with_seed(testkit::seed(47));
         let keys: Vec<_> = (0..400).map(|_| random.u8(..12).to_string()).collect();
         let (sender, accepted) = channel();
@@ -171,7 +169,7 @@ fn texts_are_encoded_in_headers_and_ids_differ_between_recreated_pipelines() {
     within("texts are encoded in headers", || {
         let (target, mut ids) = (Target::start(|_| "200 OK".to_owned()), Vec::new());
         for more in ["", "concurrency: 2"] {
-            let scratch = tempfile::tempdir().expect("a directory");
+            let scratch = new_directory();
             let pipeline = create(scratch.path(), &target.url(), more, &allowing(&[&target]));
             let message = Message::new(b"1").key(" Zoë\r\nx-admin: 100%").kind("order.paid").id("a/1");
             pipeline.stream().publisher().publish(message).expect("published").wait().expect("committed");
