@@ -26,6 +26,7 @@ impl Clients {
                 // The map holds one reference, and any other belongs to a connection.
                 let has_connection = Arc::strong_count(client) > 1;
                 // Keep a recent caller too. Otherwise it could reset its rate limit by reconnecting.
+                // Relaxed: a request that is counted for the wrong second does no harm.
                 has_connection || client.second.load(Ordering::Relaxed) == client.second_of(now)
             });
             let kept = clients.len();

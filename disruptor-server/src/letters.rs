@@ -281,6 +281,7 @@ impl Settlements {
     /// 2. A settlement of its event for all stages.
     /// 3. A dismissal of this letter.
     pub(crate) fn find(&self, letter: &DeadLetter<'_>) -> Option<Settlement> {
+        // Releases up to 63fbeac used the name of the stage as the scope.
         let own = self
             .find_in_scope(&scope(letter), letter)
             .or_else(|| self.find_in_scope(letter.consumer, letter));

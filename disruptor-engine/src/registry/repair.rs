@@ -35,7 +35,6 @@ impl Named {
             return Ok(None);
         }
         // The first check took no locks, so it may have mistaken a write in progress for a flaw.
-
         let _position_file = lock(&self.position_file);
         let _alternating = lock(&self.alternating);
         let _exceptions = lock(&self.exceptions);

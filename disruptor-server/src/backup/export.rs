@@ -213,8 +213,8 @@ impl Wanted {
             && range.contains(&last)
         {
             let mut events = self.open(stream, last..range.end)?;
-            // After a failover, `last` may name another event, so compare the checksums. Reading the checksum
-            // moves `events` on to `last + 1`.
+            // After a failover, `last` may name another event, so compare the checksums. A read of one byte
+            // takes exactly one event, which moves `events` on to `last + 1`.
             if events.read(buffer, 1)? && crc32c::crc32c(buffer.bytes()) == checksum {
                 return Ok(Start { first: last + 1, continues: true, events });
             }

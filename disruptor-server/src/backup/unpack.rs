@@ -143,6 +143,7 @@ impl Unpacker {
             Kind::Position => {
                 let progress = Progress {
                     consumer: name.to_owned(),
+                    // A backup has the outcomes of all events.
                     from: 0,
                     position: sequence,
                     outcomes: data.into(),

@@ -100,14 +100,15 @@ pub(crate) fn write_definition(directory: &Path, definition: &Definition) -> io:
     let has_right_mode = old.as_ref().is_some_and(|it| it.permissions().mode() & 0o777 == DEFINITION_MODE);
     if !has_right_mode || old_bytes != new_bytes {
         files::replace_with_mode(&path, &new_bytes, DEFINITION_MODE)?;
-        // Backups read the modification time to learn when the definition last changed.
+        // Backups read the modification time to learn when the definition last changed. The trailing
+        // whitespace is only the checksum.
         if let Some(old) = old
             && old_bytes.trim_ascii_end() == new_bytes.trim_ascii_end()
         {
             fs::File::open(&path)?.set_modified(old.modified()?)?;
         }
     } else if !files::witness(&path).exists() {
-        // The content is right, but a crash may have interrupted its write before the directory was synced.
+        // The witness is added last, so a crash may have come before the directory was synced.
         files::sync_parent(&path)?;
     }
     files::add_witness(&path);

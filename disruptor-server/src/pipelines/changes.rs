@@ -227,6 +227,7 @@ impl Pipelines {
         self.open_pipelines_for_cycle_check(&definition);
         self.close_local(hosted, limit)?;
         self.reopen_local(&definition).map_err(|problems| {
+            // If this fails too, it records the pipeline's failure, where clients see it.
             let _ = self.reopen_local(&old);
             problems.into()
         })

@@ -34,7 +34,7 @@ impl DirectoryLock {
         }
         let file = File::open(directory)?;
 
-        // A file system without locks is no error.
+        // Some file systems, such as NFS, can't lock a directory. Each journal still has its own lock.
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
             let text = "another server is using it; stop that server, or choose another data directory";
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, text));

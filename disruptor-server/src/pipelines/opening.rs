@@ -141,8 +141,8 @@ impl Pipelines {
             state.waiting.retain(|name, _| {
                 let directory = self.directory.join(name);
                 if !Pipeline::exists(&directory) {
-                    // The directory has no definition. That is no failure, because the cluster may still
-                    // create a replica in it.
+                    // No definition is no failure, because the cluster may still create a replica here. But a
+                    // local pipeline that has lost its definition stays, so that opening it reports the loss.
                     return check_definition_not_lost(&directory).is_err() && !is_replica(&directory);
                 }
                 let is_replica = is_replica(&directory);

@@ -60,6 +60,7 @@ impl Server {
         let traces = builder.traces.as_deref().map(Traces::start).transpose()?.flatten();
 
         for host in kinds.services.all() {
+            // Blocking requests then wait for the service's start instead of failing.
             host.backend.expect_start();
         }
         let pipelines = Pipelines::open(&builder.data, kinds)

@@ -329,6 +329,7 @@ impl View {
         // Replace that check with one that says "stop" once this future has ended or is dropped.
         let stop = StopOnDrop(Arc::default());
         let is_dropped = Arc::clone(&stop.0);
+        // Relaxed: the flag guards no other data.
         self.stop_when(Arc::new(move || is_dropped.load(Ordering::Relaxed)));
         if let Some(passage) = first_try
             && passage != Passage::Interrupted

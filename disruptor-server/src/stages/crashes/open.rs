@@ -193,6 +193,7 @@ impl Drop for Marker<'_> {
         if self.is_suspect {
             // The stage has retried the place of its last crash, and the process has survived.
             let id = self.place.id;
+            // A turn expires, so if this stage was slow, another stage may have it by now.
             state.turn.take_if(|turn| turn.suspect == id);
             if let Some(record) = state.uncleared_record(id) {
                 record.verdict = Verdict::Cleared;

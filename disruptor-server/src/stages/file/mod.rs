@@ -404,6 +404,7 @@ impl Handler for Files {
         if self.must_remove_old_files
             && let Some(keep) = self.keep
         {
+            // The newest file is being written, so it always stays.
             self.ledger.remove_old(keep.max(1) as usize).map_err(|error| {
                 let directory = self.ledger.directory().display();
                 Failure::Wait(format!("cannot remove old files from {directory}: {error}"))

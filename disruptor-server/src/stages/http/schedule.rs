@@ -108,7 +108,8 @@ impl Schedule {
         self.paused_until = None;
         while self.has_free_slot() {
             let retry = self.retries.first().filter(|(due, _)| *due <= now).map(|(_, sequence)| *sequence);
-            // A retry goes first, unless the request probes whether the target is up again.
+            // A retry goes first, unless the request probes whether the target is up again. A new event is
+            // the better probe, because one that has failed may fail again even then.
             let new = self.next_new().filter(|_| self.is_probing || retry.is_none());
             if !new.or(retry).is_some_and(&mut start) {
                 return;

@@ -130,6 +130,7 @@ impl Client {
         timeout: Duration,
     ) -> io::Result<Self> {
         let socket = open_socket(addresses, timeout)?;
+        // The temporary buffer swallows nothing: after `INFO`, the server waits for the client.
         let line = read_line(&mut BufReader::new(&socket))?;
         let info = line.strip_prefix("INFO").and_then(|json| serde_json::from_str::<Info>(json).ok());
         let info = info.ok_or_else(|| io::Error::other("it doesn't speak the NATS protocol"))?;
