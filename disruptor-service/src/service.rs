@@ -259,11 +259,11 @@ impl<D: Declaration> Service<D> {
     /// too late if an earlier run has answered the input, or if an effect has acted on it.
     fn refuse_handled_input(&self, sequence: Sequence) -> Result<(), Error> {
         let Some(streams) = self.streams() else { return Ok(()) };
-        let has_stopped_at_input = self
+        if !self
             .status()
             .failure
-            .is_some_and(|failure| failure.kind == FailureKind::Input && failure.sequence == Some(sequence));
-        if !has_stopped_at_input {
+            .is_some_and(|failure| failure.kind == FailureKind::Input && failure.sequence == Some(sequence))
+        {
             return Ok(());
         }
         if let Some(obstacle) = run::checks::skip_obstacle(&self.0.shared, &streams, sequence)? {
@@ -298,9 +298,7 @@ impl<D: Declaration> Service<D> {
             return Err(CallError::NotLeader.into());
         }
         let failure = status.failure.as_ref();
-        let is_decidable =
-            failure.is_some_and(|failure| failure.sequence == Some(sequence) && applies(failure));
-        if !is_decidable {
+        if !failure.is_some_and(|failure| failure.sequence == Some(sequence) && applies(failure)) {
             let state = failure.map_or("the service hasn't failed".to_owned(), Failure::to_string);
             let reason = format!("there is nothing to {verb} at sequence {sequence}: {state}");
             return Err(Error::Rejected { reason });
@@ -315,10 +313,9 @@ impl<D: Declaration> Service<D> {
         // The recovery may have started for another reason: a former leader also recovers when it is attached
         // again. So check that a decision was replicated for the failed run. A run's number is the count of
         // `recoveries`, because each run begins with one.
-        let failed_run = failed.recoveries;
+
         let last_decided_run = lock(&self.0.shared.current).last_recovery_with_replicated_decision;
-        let is_replicated = last_decided_run >= failed_run;
-        if !is_replicated {
+        if last_decided_run < failed.recoveries {
             let reason = "the service has restarted before the decision was replicated: check the \
                           leader's status, and repeat the command if the service still fails";
             return Err(Error::Rejected { reason: reason.to_owned() });
@@ -346,7 +343,7 @@ impl<D: Declaration> Service<D> {
     /// Gives a command to a failed service, and waits until the next recovery has started.
     fn recover_after(&self, before: &Status, command: impl FnOnce(&mut Commands)) -> Result<(), Error> {
         self.0.shared.command(command);
-        self.wait_for(|status| if status.recoveries > before.recoveries { Some(Ok(())) } else { None })
+        self.wait_for(|status| (status.recoveries > before.recoveries).then_some(Ok(())))
     }
 
     /// Writes a snapshot that includes every call that has been answered, and waits until it is on the disk.
@@ -381,14 +378,12 @@ impl<D: Declaration> Service<D> {
             };
             // `error` doesn't say whether the snapshot has failed or the wait has timed out, so look at the
             // status again.
-            let has_snapshot_failed = matches!(outcome(&self.status()), Some(Err(_)));
-            if has_snapshot_failed {
+            if matches!(outcome(&self.status()), Some(Err(_))) {
                 return Err(error);
             }
             // The wait has timed out. But the service may be computing the snapshot by a long replay of the
             // log, so wait again if that replay has advanced.
-            let has_replay_advanced = self.replayed_entries() > replayed_before;
-            if !has_replay_advanced {
+            if self.replayed_entries() <= replayed_before {
                 return Err(error);
             }
         }
@@ -467,8 +462,7 @@ impl<D: Declaration> Service<D> {
             // The service has processed the upgrade's sequence, but its version is still lower. So another
             // leader has replaced the entry. Conclude that only once the recovery has finished, because at
             // the start of a recovery, the status may still show the previous run's version.
-            let has_recovered = matches!(status.phase, Phase::Standby | Phase::Live);
-            if has_recovered {
+            if matches!(status.phase, Phase::Standby | Phase::Live) {
                 let reason = "the leader has changed before the upgrade was committed: repeat the command";
                 return Some(Err(Error::Rejected { reason: reason.to_owned() }));
             }
@@ -527,24 +521,12 @@ impl<D: Declaration> Service<D> {
             });
         }
         let streams = Streams { log, outputs };
-        self.check_placement()?;
-        self.enter_recovery(&streams);
-        *supervisor = Some(self.spawn_supervisor(streams)?);
-        Ok(())
-    }
-
-    /// Fails unless the stages can run in the processes and on the cores that were chosen for them.
-    fn check_placement(&self) -> Result<(), Error> {
         let shared = &self.0.shared;
         lock(&shared.recipe)
             .places
             .check(D::STAGES, &shared.config)
             .and_then(|()| lock(&shared.placement).check())
-            .map_err(|reason| Error::Rejected { reason })
-    }
-
-    fn enter_recovery(&self, streams: &Streams) {
-        let shared = &self.0.shared;
+            .map_err(|reason| Error::Rejected { reason })?;
         shared.signals.are_grace_periods_paused.set(false);
         // The log measures latencies only after the first call of `latencies`, so make that call now.
         drop(streams.log.latencies());
@@ -555,6 +537,8 @@ impl<D: Declaration> Service<D> {
         // Clear this flag only after the phase has changed. Otherwise a blocking request could see `Detached`
         // without the flag, and would fail instead of waiting for the start.
         shared.signals.is_about_to_start.set(false);
+        *supervisor = Some(self.spawn_supervisor(streams)?);
+        Ok(())
     }
 
     /// Starts the supervisor's thread. If that fails, the service becomes detached again.
@@ -643,10 +627,7 @@ impl<D: Declaration> Service<D> {
         targets.extend(self.status().channels.into_iter().map(|channel| channel.target));
         targets.sort();
         targets.dedup();
-        match lock(&self.0.shared.route).as_ref() {
-            Some(route) => route.names_of(&targets),
-            None => Vec::new(),
-        }
+        lock(&self.0.shared.route).as_ref().map_or_default(|route| route.names_of(&targets))
     }
 
     /// Keeps the entries of channels (messages and delivery confirmations) out of the log for up to 2 s. A

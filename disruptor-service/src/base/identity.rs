@@ -147,7 +147,7 @@ pub(crate) struct Identity {
 
 /// The identities of the slots in the ring. A slot holds only an index into this list, so the identity is
 /// read only if a stage asks for it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Identities {
     /// Each slot adds at most one identity, so no slot refers to one that is older than a whole ring.
     capacity: usize,
@@ -166,7 +166,7 @@ struct Recent {
 
 impl Identities {
     pub(crate) fn new(ring_slots: usize) -> Self {
-        Self { capacity: ring_slots + 1, recent: Mutex::default(), added: Condvar::new() }
+        Self { capacity: ring_slots + 1, ..Self::default() }
     }
 
     /// Adds an identity, and returns its index, for a slot of the ring to store.

@@ -105,21 +105,17 @@ impl Header {
     /// Returns a unique key for the call, which an effect gets as its argument `effect_key`.
     #[must_use]
     pub fn effect_key(&self, partition: Option<Partition>) -> String {
-        let key = self.key_in_log();
-        match partition {
-            Some(Partition { index, .. }) => format!("p{index}-{key}"),
-            None => key,
-        }
-    }
-
-    fn key_in_log(&self) -> String {
         // A log that was restored from a backup gives old sequences to new calls, so the key includes `time`.
         let Self { sequence, time, timer, .. } = self;
-        if self.has(Self::SCHEDULED) {
+        let key = if self.has(Self::SCHEDULED) {
             // A scheduled call can get both an old sequence and its old time, so include `timer` too.
             format!("{sequence}-{time:x}-{timer:x}")
         } else {
             format!("{sequence}-{time:x}")
+        };
+        match partition {
+            Some(Partition { index, .. }) => format!("p{index}-{key}"),
+            None => key,
         }
     }
 

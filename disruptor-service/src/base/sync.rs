@@ -17,8 +17,7 @@ pub(crate) struct ThreadWaker {
 
 impl ThreadWaker {
     pub(crate) fn wake(&self) {
-        let was_woken = std::mem::replace(&mut *lock(&self.is_woken), true);
-        if !was_woken {
+        if !std::mem::replace(&mut *lock(&self.is_woken), true) {
             self.changed.notify_one();
         }
     }

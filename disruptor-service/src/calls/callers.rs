@@ -40,10 +40,6 @@ struct Waiter<R> {
 }
 
 impl<R> Waiter<R> {
-    fn awaits_replies(&self) -> bool {
-        !self.awaited.is_empty()
-    }
-
     /// Takes the replies that this waiter awaits out of `replies`, and passes them on. Earlier replies are
     /// dropped, and later ones stay in `replies`.
     ///
@@ -66,8 +62,7 @@ impl<R> Waiter<R> {
                 so_far.extend(replies);
                 // A batch is answered only as a whole. If a disk failure has lost some of its calls, the
                 // batch gets no answer here, and fails later.
-                let has_all_replies = self.awaited.start == self.awaited.end && !self.has_lost_calls;
-                if has_all_replies {
+                if self.awaited.start == self.awaited.end && !self.has_lost_calls {
                     let first_of_batch = self.awaited.end - so_far.len() as Sequence;
                     promise.answer(first_of_batch, [std::mem::take(so_far)].into_iter());
                 }
@@ -79,22 +74,12 @@ impl<R> Waiter<R> {
         }
     }
 
-    fn stop_awaiting_lost_calls(&mut self) {
-        if let Some(first_lost) = self.receipt.lost_from()
-            && first_lost < self.awaited.end
-        {
-            self.awaited.end = first_lost;
-            self.has_lost_calls = true;
-        }
-    }
-
     /// Fails the single call with the sequence `refused` with `refusal`, if this waiter awaits it. Does
     /// nothing for a batch or a connection.
     fn refuse_single(&mut self, refused: Sequence, refusal: &CallError, interrupted: &CallError) {
         let ReplySink::Singles(promise) = &mut self.sink else { return };
         if self.awaited.contains(&refused) {
-            let calls_before_refused = (refused - self.awaited.start) as usize;
-            promise.fail(calls_before_refused, interrupted.clone());
+            promise.fail((refused - self.awaited.start) as usize, interrupted.clone());
             promise.fail(1, refusal.clone());
         }
     }
@@ -169,10 +154,7 @@ impl<R> Callers<R> {
     /// Whether a single call can share the `Promise` of the single calls just before it.
     #[inline]
     fn can_join_open_block(&self, sequence: Sequence, receipt: &Receipt) -> bool {
-        if !self.has_open_block {
-            return false;
-        }
-        let Some(last) = self.new_calls.back() else { return false };
+        let Some(last) = self.new_calls.back().filter(|_| self.has_open_block) else { return false };
         let is_consecutive = last.awaited.end == sequence;
         let has_room = last.awaited.end - last.awaited.start < MAX_BLOCK_CALLS;
         // A block keeps one receipt to learn of lost calls. That receipt covers only its own journal, and the
@@ -182,11 +164,9 @@ impl<R> Callers<R> {
 
     /// Lets no further call join the last block, and starts the timeouts of its calls.
     pub(crate) fn close_block_and_start_timeouts(&mut self) {
-        if !self.has_open_block {
-            return;
-        }
-        self.has_open_block = false;
-        if let Some(Waiter { sink: ReplySink::Singles(promise), .. }) = self.new_calls.back() {
+        if std::mem::take(&mut self.has_open_block)
+            && let Some(Waiter { sink: ReplySink::Singles(promise), .. }) = self.new_calls.back()
+        {
             promise.start_timeouts();
         }
     }
@@ -214,15 +194,19 @@ impl<R> Callers<R> {
     /// Stops waiting for the calls in `new_calls` that a disk failure has lost. A waiter with no surviving
     /// call fails at once.
     fn fail_lost_new_calls(&mut self) {
-        let Some(oldest) = self.new_calls.front() else { return };
         // `lost_from` is `None` if the disk hasn't failed since the oldest call was published. Then no later
         // call is lost either.
-        if oldest.receipt.lost_from().is_none() {
+        if self.new_calls.front().is_none_or(|oldest| oldest.receipt.lost_from().is_none()) {
             return;
         }
         for mut waiter in std::mem::take(&mut self.new_calls) {
-            waiter.stop_awaiting_lost_calls();
-            if waiter.awaits_replies() {
+            if let Some(first_lost) = waiter.receipt.lost_from()
+                && first_lost < waiter.awaited.end
+            {
+                waiter.awaited.end = first_lost;
+                waiter.has_lost_calls = true;
+            }
+            if !waiter.awaited.is_empty() {
                 // Keep the waiter for its surviving calls. Its lost calls fail once the others have replies.
                 self.new_calls.push_back(waiter);
             } else {
@@ -242,8 +226,7 @@ impl<R> Callers<R> {
         let mut replies_start = first;
         let mut last_mailbox = None::<Arc<Mailbox<R>>>;
         while let Some(waiter) = self.new_calls.front_mut() {
-            let replies_end = replies_start + replies.len() as Sequence;
-            if waiter.awaited.start >= replies_end {
+            if waiter.awaited.start >= replies_start + replies.len() as Sequence {
                 break;
             }
             if waiter.awaited.start < replies_start {
@@ -259,7 +242,7 @@ impl<R> Callers<R> {
             {
                 earlier.wake();
             }
-            if waiter.awaits_replies() {
+            if !waiter.awaited.is_empty() {
                 break;
             }
             replies_start = waiter.awaited.start;
@@ -274,7 +257,7 @@ impl<R> Callers<R> {
 
     fn remove_oldest_and_fail_unanswered(&mut self) {
         let waiter = self.new_calls.pop_front().expect("the queue isn't empty");
-        if waiter.has_lost_calls || waiter.awaits_replies() {
+        if waiter.has_lost_calls || !waiter.awaited.is_empty() {
             waiter.fail(&CallError::lost());
         }
     }

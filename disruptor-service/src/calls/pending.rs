@@ -82,10 +82,6 @@ struct FailedCalls {
 }
 
 impl<T> Block<T> {
-    fn has_outcome(&self, index: usize) -> bool {
-        index < self.values.len() || self.errors.last().is_some_and(|failed| index < failed.end)
-    }
-
     #[inline]
     fn take(&mut self, index: usize) -> Option<Outcome<T>> {
         if let Some(slot) = self.values.get_mut(index) {
@@ -161,10 +157,8 @@ impl<T> Promise<T> {
 
     /// Fails this many of the next calls, or as many as are left.
     pub(crate) fn fail(&mut self, calls: usize, error: CallError) {
-        let requested_end = self.settled_calls.saturating_add(calls);
-        let end = requested_end.min(self.added_calls);
-        let failed_calls = end - self.settled_calls;
-        self.settle(failed_calls, |block| block.errors.push(FailedCalls { end, error }));
+        let end = self.settled_calls.saturating_add(calls).min(self.added_calls);
+        self.settle(end - self.settled_calls, |block| block.errors.push(FailedCalls { end, error }));
     }
 
     pub(crate) fn fail_remaining(&mut self, error: CallError) {
@@ -189,8 +183,7 @@ impl<T> Promise<T> {
         self.settled_calls = calls.end;
         let mut block = lock(&self.block);
         store(&mut block);
-        let are_all_settled = self.settled_calls == self.added_calls;
-        let threads = if are_all_settled {
+        let threads = if self.settled_calls == self.added_calls {
             std::mem::take(&mut block.threads)
         } else {
             block.threads.extract_if(.., |(index, _)| *index < self.settled_calls).collect()
@@ -214,7 +207,8 @@ impl<T> Pending<T> {
     /// Returns true if the answer has arrived, so that [`wait`](Self::wait) won't block.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        lock(&self.block).has_outcome(self.index)
+        let block = lock(&self.block);
+        self.index < block.values.len() || block.errors.last().is_some_and(|failed| self.index < failed.end)
     }
 
     /// Removes the call's deadline, so that you can apply your executor's own timeout, which may be cheaper.
@@ -262,8 +256,11 @@ impl<T> Future for Pending<T> {
         // Replace a timeout with a fixed time, so that a later poll doesn't restart it.
         let at = deadline.to_instant(block.timeouts_started_at);
         *deadline = Deadline::At(at);
-        let has_time = block.tasks.get_or_insert_default().register(*index, context.waker(), at);
-        if has_time { Poll::Pending } else { Poll::Ready(Err(CallError::Timeout)) }
+        if block.tasks.get_or_insert_default().register(*index, context.waker(), at) {
+            Poll::Pending
+        } else {
+            Poll::Ready(Err(CallError::Timeout))
+        }
     }
 }
 

@@ -104,19 +104,14 @@ impl Outbox {
             return Ok(0);
         }
         if receiver.message_count < self.start.message_count {
-            let lost_messages = self.start.message_count - receiver.message_count;
-            return Err(Mismatch::ReceiverLost(lost_messages));
+            return Err(Mismatch::ReceiverLost(self.start.message_count - receiver.message_count));
         }
         let messages_past_start = receiver.message_count - self.start.message_count;
         let count = usize::try_from(messages_past_start).unwrap_or(usize::MAX);
         // The count alone proves nothing, because a sender that was restored from a backup gives old numbers
         // to new messages. So compare the whole position, which includes a time and a hash.
-        if self.position_after(count) == Some(receiver) { Ok(count) } else { Err(Mismatch::SenderLost) }
-    }
-
-    /// Returns the position after the outbox's first `count` messages, or `None` if it has fewer.
-    fn position_after(&self, count: usize) -> Option<Position> {
-        if count == 0 { Some(self.start) } else { self.messages.get(count - 1).map(|last| last.end) }
+        let last = count.checked_sub(1).and_then(|index| self.messages.get(index));
+        if last.is_some_and(|last| last.end == receiver) { Ok(count) } else { Err(Mismatch::SenderLost) }
     }
 
     /// Returns the messages that follow the position `receiver`, up to the limits of a batch. The batch is
@@ -162,8 +157,7 @@ impl Outbox {
 
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
         let mut outbox = Self { start: Position::decode(fields)?, ..Self::default() };
-        let message_count = fields.u64()?;
-        for _ in 0..message_count {
+        for _ in 0..fields.u64()? {
             let time = fields.u64()?;
             let input = fields.bytes()?;
             outbox.push(time, input);

@@ -64,9 +64,13 @@ impl<'a> Batch<'a> {
         let mut checker = InputChecker::<D>::new();
         let mut position = inbox;
         for &(time, input) in &self.messages {
-            if let Err(reason) =
-                check_input(&mut checker, input, max_input_bytes).and_then(|()| check_voters(input))
-            {
+            // Logging an input that is too large or can't be decoded would stop the receiver.
+            let checked = if input.len() > max_input_bytes {
+                Err(format!("it has {} bytes; raise the `max_event` of the receiver's log", input.len()))
+            } else {
+                checker.check(input).map_err(|reason| format!("{reason}; deploy a receiver that reads it"))
+            };
+            if let Err(reason) = checked.and_then(|()| check_voters(input)) {
                 if entries.is_empty() {
                     let number = position.message_count;
                     return Err(format!("the receiver can't take message {number}: {reason}"));
@@ -82,18 +86,6 @@ impl<'a> Batch<'a> {
         }
         Ok(entries)
     }
-}
-
-/// Fails if a message's input is too large or can't be decoded. Logging it would stop the receiver.
-fn check_input<D: Declaration>(
-    checker: &mut InputChecker<D>,
-    input: &[u8],
-    max_bytes: usize,
-) -> Result<(), String> {
-    if input.len() > max_bytes {
-        return Err(format!("it has {} bytes; raise the `max_event` of the receiver's log", input.len()));
-    }
-    checker.check(input).map_err(|reason| format!("{reason}; deploy a receiver that reads it"))
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {

@@ -62,12 +62,10 @@ impl SavedChannels {
     pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
         let read_name = |fields: &mut Fields<'_>| Some(str::from_utf8(fields.bytes()?).ok()?.to_owned());
         let mut saved = Self::default();
-        let inbox_count = fields.u64()?;
-        for _ in 0..inbox_count {
+        for _ in 0..fields.u64()? {
             saved.inboxes.insert(read_name(fields)?, Position::decode(fields)?);
         }
-        let outbox_count = fields.u64()?;
-        for _ in 0..outbox_count {
+        for _ in 0..fields.u64()? {
             saved.outboxes.insert(read_name(fields)?, Outbox::decode(fields)?);
         }
         Some(saved)
@@ -147,8 +145,7 @@ impl ChannelPorts {
     pub(crate) fn accept(&self, sender: &str, after_message: Position, input: &[u8]) -> bool {
         // A position counts and hashes all earlier messages, so only the next message leads from `inbox` to
         // `after_message`.
-        let message_time = after_message.time;
-        let is_next_message = |inbox: Position| inbox.after(message_time, input) == after_message;
+        let is_next_message = |inbox: Position| inbox.after(after_message.time, input) == after_message;
         self.move_inbox_if(sender, after_message, is_next_message)
     }
 

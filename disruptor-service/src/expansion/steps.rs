@@ -79,18 +79,12 @@ pub fn cores<D: Declaration>(list: impl IntoIterator<Item = usize>, first_stages
     let mut launched_cores = Vec::new();
     for &first_stage in first_stages {
         let count = workers_of::<D>(first_stage);
-        let start = cores_before::<D>(first_stage, first_stages);
+        // `first_stages` may have duplicates. So iterate over the range instead, to count each thread once.
+        let earlier_threads = (0..first_stage).filter(|earlier| first_stages.contains(earlier));
+        let start = earlier_threads.map(workers_of::<D>).sum();
         launched_cores.extend(declared_cores.iter().skip(start).take(count).copied());
     }
     launched_cores
-}
-
-/// Returns the number of cores, one for each worker, of the threads that begin before `stage`. `first_stages`
-/// lists the stages at which the declared threads begin.
-fn cores_before<D: Declaration>(stage: usize, first_stages: &[usize]) -> usize {
-    // `first_stages` may have duplicates. So iterate over the range instead, to count each thread once.
-    let earlier_threads = (0..stage).filter(|earlier| first_stages.contains(earlier));
-    earlier_threads.map(workers_of::<D>).sum()
 }
 
 /// Turns a step into a stage of the ring. A slot counts as handled as soon as the closure returns. So if the

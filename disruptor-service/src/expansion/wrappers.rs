@@ -2,6 +2,8 @@
 //!
 //! In these functions, `stage` is an index into `D::STAGES`.
 
+use std::sync::Arc;
+
 use disruptor_pipeline::Elsewhere;
 
 use crate::base::declaration::Declaration;
@@ -58,8 +60,7 @@ pub fn plain<D: Declaration>(
     stage: usize,
     has_handler: bool,
 ) -> Result<Option<Plain>, Failure> {
-    let is_here = runs_here(wiring, stage, has_handler)?;
-    Ok(if is_here { Some(wiring.plain(stage)) } else { None })
+    Ok(runs_here(wiring, stage, has_handler)?.then(|| wiring.plain(stage)))
 }
 
 /// Creates a worker of a stateful stage, unless the stage runs in another process. `initial` is the stage's
@@ -91,13 +92,11 @@ pub fn effect<D: Declaration>(
     has_handler: bool,
     takes_end_of_batch: bool,
 ) -> Result<Option<Effect<D>>, Failure> {
-    let is_here = runs_here(wiring, stage, has_handler)?;
-    Ok(if is_here { Some(wiring.effect(stage, takes_end_of_batch)) } else { None })
+    Ok(runs_here(wiring, stage, has_handler)?.then(|| wiring.effect(stage, takes_end_of_batch)))
 }
 
 /// Creates the collector. Only the main process gets the collector's settings, so this returns `None` in a
 /// stage process.
 pub fn collector<D: Declaration>(wiring: &mut Wiring<D>) -> Option<Collector<D>> {
-    let has_collector_settings = wiring.collector.is_some();
-    if has_collector_settings { Some(wiring.collector()) } else { None }
+    Some(Collector::new(wiring.collector.take()?, Arc::clone(&wiring.ports)))
 }

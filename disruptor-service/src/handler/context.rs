@@ -217,8 +217,8 @@ impl Context {
             return Err(format!("it has {} bytes", self.message.len()));
         }
         let recipient = Recipient::Session(session);
-        let output = Output { sequence: self.header.sequence, recipient, payload: &self.message };
-        output.encode(&mut self.outputs);
+        Output { sequence: self.header.sequence, recipient, payload: &self.message }
+            .encode(&mut self.outputs);
         Ok(())
     }
 
@@ -239,8 +239,7 @@ impl Context {
             return Err(format!("it has {bytes} bytes, and the log's `max_event` allows {max_bytes}"));
         }
         let recipient = Recipient::Service(target);
-        let output = Output { sequence: self.header.sequence, recipient, payload };
-        output.encode(&mut self.outputs);
+        Output { sequence: self.header.sequence, recipient, payload }.encode(&mut self.outputs);
         Ok(())
     }
 
@@ -284,7 +283,8 @@ impl Context {
         self.fail_if_before_reshard("next_id");
         let earlier_ids = self.ids;
         self.ids += 1;
-        // The workers' ids interleave: the first worker of three has 1, 4, 7 and so on. So do the partitions'.
+        // The workers' ids interleave: the first worker of three has 1, 4, 7 and so on. So do the
+        // partitions'.
         let in_partition = self.worker + earlier_ids * self.workers;
         in_partition * u64::from(self.partition.count) + u64::from(self.partition.index) + 1
     }
@@ -295,8 +295,8 @@ impl Context {
         // Each number is the hash of a counter, which starts from a new value for each entry. Stored logs
         // depend on this exact algorithm, so it must never change.
         let sequence = self.header.sequence;
-        let is_first_of_entry = self.random.last_sequence != sequence;
-        let state = if is_first_of_entry { self.first_random_state() } else { self.random.state };
+        let state =
+            if self.random.last_sequence != sequence { self.first_random_state() } else { self.random.state };
         self.random = Random { last_sequence: sequence, state: state.wrapping_add(1) };
         XxHash64::oneshot(self.seed, &state.to_le_bytes())
     }
@@ -395,9 +395,8 @@ impl Context {
     fn add_schedule_change(&mut self, id: u64, due: u64) {
         let id_and_due = u128::from(id) << 64 | u128::from(due);
         let payload = id_and_due.to_le_bytes();
-        let output =
-            Output { sequence: self.header.sequence, recipient: Recipient::Schedule, payload: &payload };
-        output.encode(&mut self.outputs);
+        Output { sequence: self.header.sequence, recipient: Recipient::Schedule, payload: &payload }
+            .encode(&mut self.outputs);
     }
 
     /// Sets a timer that calls the service with this input, or replaces the timer with this id. At `due`, the
@@ -435,8 +434,7 @@ impl Context {
     /// Returns the due time of a new scheduled call, which is usually the time that is `wanted`.
     #[inline]
     fn due_of_scheduled(&self, wanted: u64) -> u64 {
-        let is_in_scheduled_call = self.header.has(Header::SCHEDULED);
-        if is_in_scheduled_call && wanted <= self.timers.latest_arrived_due {
+        if self.header.has(Header::SCHEDULED) && wanted <= self.timers.latest_arrived_due {
             // A scheduled call is scheduling another call, due no later than one that has already arrived.
             // Overdue calls are logged before the clients' calls, so a chain of them could keep the clients
             // waiting forever. Postpone the new call to just after the current time.
@@ -506,8 +504,8 @@ impl Context {
             if needs_check { codec::with_read_back(|| buffer.encode(event)) } else { buffer.encode(event) };
         let payload = encoded.map_err(|error| format!("an output can't be stored: {error}"))?;
         check_output_size(key, payload, self.limits.max_output_bytes)?;
-        let output = Output { sequence: self.header.sequence, recipient: Recipient::Stream(key), payload };
-        output.encode(&mut self.outputs);
+        Output { sequence: self.header.sequence, recipient: Recipient::Stream(key), payload }
+            .encode(&mut self.outputs);
         Ok(())
     }
 }

@@ -56,8 +56,7 @@ fn mix(hash: u64, value: u64) -> u64 {
 
 impl Guard {
     pub(crate) fn new(isolation: Option<Arc<dyn Isolation>>, stage: &str) -> Self {
-        let name_hash = stage.bytes().map(u64::from).fold(FNV_OFFSET_BASIS, mix);
-        Self { isolation, handler_id: name_hash }
+        Self { isolation, handler_id: stage.bytes().map(u64::from).fold(FNV_OFFSET_BASIS, mix) }
     }
 
     /// Runs a handler for an input, a timer or an effect. `kind` says which of these it is. Returns an error

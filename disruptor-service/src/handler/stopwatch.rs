@@ -55,7 +55,7 @@ impl Stopwatch {
     #[inline(always)]
     pub(crate) fn time<T>(&mut self, header: &Header, handler: impl FnOnce() -> T) -> T {
         // Use the call's time in the log to decide whether a sample is due, which avoids reading the clock.
-        let started = if header.time >= self.next_sample_nanos { Some(Instant::now()) } else { None };
+        let started = (header.time >= self.next_sample_nanos).then(Instant::now);
         let result = handler();
         if let Some(started) = started {
             self.record(started, header.time);

@@ -115,9 +115,9 @@ fn ring_options<D: Declaration>(ring: &str, wiring: &Wiring<D>, topology: &Topol
         }
     };
     let all_stages = topology.stages;
-    let indices_here = (0..all_stages.len()).filter(|&index| is_here(index));
-    let names_here = indices_here.map(|index| all_stages[index].name);
-    let mut options = Options::new(ring).stages(names_here).on_producer_death(OnDeath::End);
+    let mut options = Options::new(ring)
+        .stages((0..all_stages.len()).filter(|&index| is_here(index)).map(|index| all_stages[index].name))
+        .on_producer_death(OnDeath::End);
     for stage in all_stages {
         options = options.on_death(stage.name, OnDeath::End);
     }
@@ -153,7 +153,14 @@ fn attach_stage_processes<D: Declaration>(
 ) -> Result<Launched<D>, Failure> {
     let ports = Arc::clone(&wiring.ports);
     ports.peers.get_or_init(|| Arc::new(Links(links.clone())));
-    let threads = start_all(&links, ring, wiring);
+    // A failure is recorded in `ports`, where `wait_until_ready` finds it.
+    let mut threads = Vec::new();
+    for link in &links {
+        let started = send_states_and_start(link, ring, wiring);
+        if let Err(failure) = started.and_then(|()| spawn_link_threads(link, wiring, &mut threads)) {
+            wiring.ports.fail(failure);
+        }
+    }
     let ready = wait_until_ready(&links, &ports, is_stopping);
     let join: Box<dyn FnOnce(Duration)> = Box::new(move |timeout| {
         announce_stop(&ports, &links);
@@ -167,19 +174,6 @@ fn attach_stage_processes<D: Declaration>(
         return Err(failure);
     }
     Ok(Launched { feed, monitor, join, feeder_sender: None, replicate: None })
-}
-
-/// Tells each stage process to start its stages, and spawns the threads of its link. Returns the threads. A
-/// failure is recorded in `wiring.ports`, where `wait_until_ready` finds it.
-fn start_all<D: Declaration>(links: &[Arc<Link>], ring: &str, wiring: &Wiring<D>) -> Vec<JoinHandle<()>> {
-    let mut threads = Vec::new();
-    for link in links {
-        let started = send_states_and_start(link, ring, wiring);
-        if let Err(failure) = started.and_then(|()| spawn_link_threads(link, wiring, &mut threads)) {
-            wiring.ports.fail(failure);
-        }
-    }
-    threads
 }
 
 fn spawn_link_threads<D: Declaration>(
@@ -246,7 +240,10 @@ fn wait_until_ready(
 
 /// Sends a stage process the saved states of its stages, and tells it to attach to the ring.
 fn send_states_and_start<D: Declaration>(link: &Link, ring: &str, wiring: &Wiring<D>) -> Result<(), Failure> {
-    for saved in wiring.states.iter().filter(|saved| runs_stage(link, &saved.stage, wiring)) {
+    let runs_name = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
+    let runs_id =
+        |id: &str| wiring.basis.manifest.stages.iter().any(|stage| stage.id == id && runs_name(&stage.name));
+    for saved in wiring.states.iter().filter(|saved| runs_id(&saved.stage)) {
         link.send(&Down::Saved { stage: saved.stage.clone() }, &saved.bytes)
             .map_err(|error| process_gone(link, &error))?;
     }
@@ -258,13 +255,6 @@ fn send_states_and_start<D: Declaration>(link: &Link, ring: &str, wiring: &Wirin
         needs_lease: wiring.ports.signals.lease().is_some(),
     };
     link.send(&Down::Start(Box::new(start)), &[]).map_err(|error| process_gone(link, &error))
-}
-
-/// Whether the link's process runs the stage with this id.
-fn runs_stage<D: Declaration>(link: &Link, id: &str, wiring: &Wiring<D>) -> bool {
-    // The link knows its stages by their place in the declaration, and the manifest maps ids to names.
-    let runs_name = |name: &str| link.stages.iter().any(|stage| D::STAGES[*stage].name == name);
-    wiring.basis.manifest.stages.iter().any(|stage| stage.id == id && runs_name(&stage.name))
 }
 
 /// A stage process publishes nothing.

@@ -148,13 +148,16 @@ impl<D: Declaration> Builder<D> {
         let effects = EffectPort::unstored::<D>();
         let (sessions, signals) = (Default::default(), Arc::default());
         let ports = Arc::new(Ports::new::<D>(effects, sessions, signals, sender));
-        let uplink = open_uplink(stream, &ports)?;
+        let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
+        let uplink = Arc::new(Uplink::new(writer, &ports));
+        ports.peers.get_or_init(|| Arc::clone(&uplink) as _);
         copy_status(&start.status, &ports);
         if start.needs_lease {
             let uplink = Arc::clone(&uplink);
             ports.signals.set_lease(Some(Lease::new(Arc::new(move || uplink.renew_lease()))));
         }
-        let interval = progress_interval(&start.stages, &ports);
+        let has_effect = ports.effects.iter().any(|effect| start.stages.contains(&effect.stage));
+        let interval = if has_effect { PROGRESS_INTERVAL } else { Duration::MAX };
         let launched = match self.launch_accepted(start, states, &ports) {
             Ok(launched) => launched,
             // `Version` means that this process doesn't fit the service, for example because it expects a
@@ -217,29 +220,16 @@ impl<D: Declaration> Builder<D> {
         ports: &'scope Arc<Ports>,
     ) -> Result<(), String> {
         while !ports.is_side_run() {
-            let goes_on = handle_next(&self.config, &mut reader, uplink, ports);
-            if !goes_on {
+            if !handle_next(&self.config, &mut reader, uplink, ports) {
                 return Ok(());
             }
         }
-        self.serve_side_run_and_new_runs(scope, offer, reader, uplink, ports)
-    }
-
-    /// Serves the current run on a new thread, and joins the main process's new runs on this thread until the
-    /// current run has ended.
-    fn serve_side_run_and_new_runs<'scope>(
-        &'scope self,
-        scope: &'scope thread::Scope<'scope, '_>,
-        offer: &Offer<'_>,
-        reader: BufReader<&'scope UnixStream>,
-        uplink: &'scope Arc<Uplink>,
-        ports: &'scope Arc<Ports>,
-    ) -> Result<(), String> {
+        // The main process has set this run aside for a stuck effect, and starts another one. So serve this
+        // run from a new thread, and join the new runs until it ends. They clone the handlers, which needn't
+        // be `Sync`, so they must stay on this thread.
         let config = &self.config;
-        // Each new run clones the handlers, which needn't be `Sync`. So the new runs must stay on this
-        // thread.
         let thread = thread::Builder::new().name(format!("{}/side-run", D::NAME));
-        match thread.spawn_scoped(scope, move || handle_until_end(config, reader, uplink, ports)) {
+        match thread.spawn_scoped(scope, move || while handle_next(config, &mut reader, uplink, ports) {}) {
             Ok(side_thread) => self.join_runs(offer, &|| !side_thread.is_finished()),
             Err(error) => {
                 uplink.tell(ports, &Up::Failed(Failure::storage(error)), &[]);
@@ -247,19 +237,6 @@ impl<D: Declaration> Builder<D> {
             }
         }
     }
-}
-
-fn open_uplink(stream: &UnixStream, ports: &Ports) -> Result<Arc<Uplink>, String> {
-    let writer = stream.try_clone().map_err(|error| format!("cannot duplicate a socket: {error}"))?;
-    let uplink = Arc::new(Uplink::new(writer, ports));
-    ports.peers.get_or_init(|| Arc::clone(&uplink) as _);
-    Ok(uplink)
-}
-
-/// Returns how often to report the progress of effects: never, unless one of these stages is an effect.
-fn progress_interval(stages: &[usize], ports: &Ports) -> Duration {
-    let has_effect = ports.effects.iter().any(|effect| stages.contains(&effect.stage));
-    if has_effect { PROGRESS_INTERVAL } else { Duration::MAX }
 }
 
 /// Closes a run's connection, and stops its stages and its `send_parts` thread. `join_stages` waits for the
@@ -273,8 +250,7 @@ fn end_run(stream: &UnixStream, uplink: &Uplink, ports: &Ports, join_stages: imp
     uplink.lease_answers.close();
     // The main process, unless it has died, has already waited for a side run's stages. So wait only briefly
     // here.
-    let timeout = if ports.is_side_run() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT };
-    join_stages(timeout);
+    join_stages(if ports.is_side_run() { STUCK_HALT_TIMEOUT } else { HALT_TIMEOUT });
     ports.send_snapshot_part(Part::StopThread);
 }
 
@@ -282,13 +258,6 @@ fn end_run(stream: &UnixStream, uplink: &Uplink, ports: &Ports, join_stages: imp
 fn is_temporary(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionRefused, ConnectionReset, Interrupted, NotFound};
     matches!(error.kind(), NotFound | ConnectionRefused | ConnectionReset | Interrupted)
-}
-
-fn handle_until_end(config: &Config, mut reader: impl Read, uplink: &Arc<Uplink>, ports: &Arc<Ports>) {
-    let mut goes_on = true;
-    while goes_on {
-        goes_on = handle_next(config, &mut reader, uplink, ports);
-    }
 }
 
 /// Waits for a message of the main process, and acts on it. Returns false if the run has ended.
@@ -334,7 +303,14 @@ fn copy_status(status: &Status, ports: &Ports) {
 fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: Duration) {
     loop {
         match parts.recv_timeout(interval) {
-            Ok(Part::State(state)) => send_state(state, uplink, ports),
+            Ok(Part::State(FrozenState { worker, encode, pause })) => {
+                let encoded = encode();
+                // Serializing here keeps the work off the stages' threads.
+                for chunk in encoded.as_deref().unwrap_or_default().chunks(CHUNK_BYTES) {
+                    uplink.tell(ports, &Up::StateChunk { worker }, chunk);
+                }
+                uplink.tell(ports, &Up::State { worker, pause, error: encoded.err() }, &[]);
+            }
             Ok(Part::Effect { effect, has_unfinished_batch: is_in_batch }) => {
                 uplink.tell(ports, &Up::Effect { effect, is_in_batch }, &[])
             }
@@ -347,18 +323,4 @@ fn send_parts(parts: &Receiver<Part>, uplink: &Uplink, ports: &Ports, interval: 
             Ok(_) | Err(RecvTimeoutError::Disconnected) => return,
         }
     }
-}
-
-/// Serializes the state that a worker has captured for a snapshot, and sends it in chunks. Doing that here
-/// keeps the work off the stages' threads.
-fn send_state(state: FrozenState, uplink: &Uplink, ports: &Ports) {
-    let FrozenState { worker, encode, pause } = state;
-    let serialized = encode();
-    if let Ok(bytes) = &serialized {
-        for chunk in bytes.chunks(CHUNK_BYTES) {
-            uplink.tell(ports, &Up::StateChunk { worker }, chunk);
-        }
-    }
-    // This message completes the state, or says why it couldn't be serialized.
-    uplink.tell(ports, &Up::State { worker, pause, error: serialized.err() }, &[]);
 }

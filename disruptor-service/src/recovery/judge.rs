@@ -23,7 +23,10 @@ use crate::stored::manifest::{Manifest, Stage, UNRECORDED};
 
 /// Returns how this build starts on the surveyed data, or why it must not. `stages` are the build's stages.
 pub(crate) fn judge(stages: &[StageInfo], config: &Config, mut survey: Survey) -> Result<Plan, Failure> {
-    let chosen = take_chosen_snapshot(&mut survey, config)?;
+    let chosen = choose_snapshot(&survey, config)?.map(|index| survey.snapshots.swap_remove(index));
+    if let Some(chosen) = &chosen {
+        check_version(chosen.snapshot.cursor.version, config.version)?;
+    }
     let mut draft = Draft {
         config,
         survey: &survey,
@@ -43,7 +46,14 @@ pub(crate) fn judge(stages: &[StageInfo], config: &Config, mut survey: Survey) -
         check_dropped_effects(&survey.manifest, &draft.manifest, &survey.pending_effects, config)?;
         draft.manifest = draft.manifest.effective_by(survey.log.end);
     }
-    draft.advance_generation();
+    // Two rebuilds at the same sequence each write a snapshot, and only the generation tells which
+    // snapshot is newer. So a rebuild counts even if the manifest is unchanged.
+    if draft.manifest != draft.survey.manifest || draft.rebuilds {
+        draft.manifest.generation += 1;
+    }
+    if draft.rebuilds {
+        draft.manifest.rebuilt_in = draft.manifest.generation;
+    }
     Ok(Plan {
         needs_snapshot: draft.needs_snapshot(),
         manifest: draft.manifest,
@@ -75,15 +85,6 @@ impl Draft<'_> {
         let declared: Vec<_> = stages.iter().filter(|info| info.kind != StageKind::Plain).collect();
         let Matches { continued, unmatched_stored: removed } =
             match_stages(&declared, &survey.manifest, self.config, self.is_log_empty)?;
-        self.retire(&removed);
-        check_replay_loses_no_messages(&self.manifest, self.chosen)?;
-        for (info, stored) in declared.iter().zip(continued) {
-            self.add_stage(info, stored)?;
-        }
-        Ok(())
-    }
-
-    fn retire(&mut self, removed: &[&Stage]) {
         for stage in removed.iter().filter(|stage| !stage.is_effect) {
             // Older snapshots may hold a state under this id, so no other stage may ever get it.
             self.manifest.retired.push(stage.id.clone());
@@ -94,6 +95,11 @@ impl Draft<'_> {
                 self.manifest.messages_from = UNRECORDED;
             }
         }
+        check_replay_loses_no_messages(&self.manifest, self.chosen)?;
+        for (info, stored) in declared.iter().zip(continued) {
+            self.add_stage(info, stored)?;
+        }
+        Ok(())
     }
 
     /// Adds a declared stage to the new manifest. `stored` is the same stage in the old manifest, perhaps
@@ -103,8 +109,7 @@ impl Draft<'_> {
             Some(stored) => stored.clone(),
             None => self.new_stage(info)?,
         };
-        let is_renamed = stage.name != info.name;
-        if is_renamed {
+        if stage.name != info.name {
             // The new name may be a former one, if an earlier rename is undone.
             stage.former_names.retain(|former| former != info.name);
             let old_name = std::mem::replace(&mut stage.name, info.name.to_owned());
@@ -144,8 +149,7 @@ impl Draft<'_> {
         }
         // Old data may not list its stages, and then this stage may have existed all along. A rebuild
         // outdates all snapshots, so record one only if the stage is surely new.
-        let is_surely_new = self.survey.lists_stages;
-        if is_surely_new {
+        if self.survey.lists_stages {
             self.rebuilds = true;
         }
         Ok(())
@@ -214,19 +218,6 @@ impl Draft<'_> {
         kept_ids.ne(old_ids)
     }
 
-    /// Increases the manifest's `generation` if this plan changes the manifest or rebuilds the states.
-    fn advance_generation(&mut self) {
-        let has_changed = self.manifest != self.survey.manifest;
-        // Two rebuilds at the same sequence each write a snapshot, and only the generation tells which
-        // snapshot is newer. So a rebuild counts even if the manifest is unchanged.
-        if has_changed || self.rebuilds {
-            self.manifest.generation += 1;
-        }
-        if self.rebuilds {
-            self.manifest.rebuilt_in = self.manifest.generation;
-        }
-    }
-
     /// Returns true if the run must write a snapshot, because its states or its stateful stages differ from
     /// the stored ones.
     fn needs_snapshot(&self) -> bool {
@@ -255,11 +246,9 @@ fn stateful_stages(manifest: &Manifest) -> impl Iterator<Item = &Stage> {
 /// those entries wouldn't produce the messages again.
 fn check_replay_loses_no_messages(manifest: &Manifest, chosen: Option<&Candidate>) -> Result<(), Failure> {
     // Find the first replayed entry that can change a state. Only such an entry can cause a message.
-    let first_state_change = match chosen {
-        Some(candidate) => candidate.next_state_change,
-        None => Some(0),
+    let Some(sequence) = chosen.map_or(Some(0), |candidate| candidate.next_state_change) else {
+        return Ok(());
     };
-    let Some(sequence) = first_state_change else { return Ok(()) };
     if sequence >= manifest.messages_from {
         return Ok(());
     }
@@ -289,10 +278,7 @@ fn admit_shapes(manifest: &mut Manifest, config: &Config, is_log_empty: bool) ->
 fn forget_shapes_of_unloaded_states(manifest: &mut Manifest, config: &Config) {
     let Manifest { stages, shapes, .. } = manifest;
     let is_loaded = |id: &str| !config.ignores_snapshots && stages.iter().any(|stage| stage.id == id);
-    shapes.0.retain(|key, _| match key.strip_prefix(STATE_PREFIX) {
-        Some(stage_id) => is_loaded(stage_id),
-        None => true,
-    });
+    shapes.0.retain(|key, _| key.strip_prefix(STATE_PREFIX).is_none_or(is_loaded));
 }
 
 /// Converts `build_key`, this build's key for a type's shape, into the manifest's key.
@@ -308,16 +294,6 @@ fn shape_key(build_key: &str, stages: &[Stage]) -> String {
     build_key.to_owned()
 }
 
-/// Chooses the snapshot from which the run starts, removes it from `survey.snapshots`, and returns it.
-/// Returns `None` if the run replays the whole log. Fails if the snapshot has a later version of the service
-/// than this build.
-fn take_chosen_snapshot(survey: &mut Survey, config: &Config) -> Result<Option<Candidate>, Failure> {
-    let Some(index) = choose_snapshot(survey, config)? else { return Ok(None) };
-    let chosen = survey.snapshots.swap_remove(index);
-    check_version(chosen.snapshot.cursor.version, config.version)?;
-    Ok(Some(chosen))
-}
-
 /// Returns the index of the newest snapshot from which the log and the outputs can continue, or `None` if the
 /// run must replay the whole log instead. Fails if neither is possible.
 fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Failure> {
@@ -330,7 +306,8 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
         return Ok(None);
     };
     for index in usable {
-        if has_outputs_before(snapshot_at(index), survey) {
+        // A run that writes no outputs needs none.
+        if survey.written_outputs.is_none_or(|written| written.includes(snapshot_at(index).produced)) {
             return Ok(Some(index));
         }
     }
@@ -346,16 +323,6 @@ fn choose_snapshot(survey: &Survey, config: &Config) -> Result<Option<usize>, Fa
     Err(Failure::new(FailureKind::OutputsBehind, reason).at(snapshot_at(oldest).cursor.next))
 }
 
-/// Whether the output stream has the outputs from before this snapshot. A run that starts from the snapshot
-/// doesn't produce them again.
-fn has_outputs_before(snapshot: &Snapshot, survey: &Survey) -> bool {
-    match survey.written_outputs {
-        Some(written) => written.includes(snapshot.produced),
-        // The run writes no outputs, so it needs none.
-        None => true,
-    }
-}
-
 /// Whether a run may start from this snapshot. This doesn't check the outputs.
 fn is_usable(snapshot: &Snapshot, survey: &Survey, config: &Config) -> bool {
     let Survey { log, manifest, .. } = survey;
@@ -365,13 +332,10 @@ fn is_usable(snapshot: &Snapshot, survey: &Survey, config: &Config) -> bool {
     }
     let last_rebuild = Recency { next: manifest.rebuilt_at, generation: manifest.rebuilt_in };
     let predates_rebuild = snapshot.recency() < last_rebuild;
-    if predates_rebuild {
-        // The states were rebuilt from the log after this snapshot, so the snapshot is outdated. Use it only
-        // if retention has made a full replay impossible.
-        let has_lost_log_start = log.start > 0;
-        return has_lost_log_start;
-    }
-    true
+    // A snapshot from before a rebuild of the states is outdated. Use it only if retention has made a full
+    // replay impossible.
+    let has_lost_log_start = log.start > 0;
+    !predates_rebuild || has_lost_log_start
 }
 
 /// Fails if retention has removed the beginning of the log, which a run without a snapshot needs.
@@ -474,8 +438,7 @@ fn unapplied_renames<'a>(
     let is_stored = |name: &String| old.stages.iter().any(|stage| stage.name == *name);
     let renames: Vec<_> = config.renamed_stages.iter().filter(|rename| !is_applied(rename)).collect();
     for RenamedStage { old: from, new: to } in &renames {
-        let names_collide = is_stored(from) && is_stored(to);
-        if names_collide && !is_log_empty {
+        if is_stored(from) && is_stored(to) && !is_log_empty {
             let reason = format!("`{from}` can't be renamed to `{to}`, which is another stored stage");
             return Err(Failure::new(FailureKind::Settings, reason + "; rename or remove that stage first"));
         }
@@ -497,8 +460,8 @@ fn match_stages<'a>(
         Matches { continued: vec![None; declared.len()], unmatched_stored: Vec::from_iter(&old.stages) };
     // 1. A `renamed_stage` setting links the two names.
     matches.pair_where(declared, |stored, info| {
-        let is_renamed = renames.iter().any(|rename| rename.old == stored.name && rename.new == info.name);
-        is_renamed && stored.has_kind_of(info)
+        renames.iter().any(|rename| rename.old == stored.name && rename.new == info.name)
+            && stored.has_kind_of(info)
     });
     // 2. The names are the same.
     matches.pair_where(declared, |stored, info| stored.name == info.name && stored.has_kind_of(info));
@@ -551,8 +514,7 @@ fn describe_layout_change(
     // only the name has changed.
     let old = stored.shard_key.as_deref()?;
     let new = info.shard_key?;
-    let is_renamed = config.renamed_shard_keys.iter().any(|key| key.stage == info.name && key.old == old);
-    if old == new || is_renamed {
+    if old == new || config.renamed_shard_keys.iter().any(|key| key.stage == info.name && key.old == old) {
         return None;
     }
     Some(format!(
@@ -597,8 +559,7 @@ fn has_other_workers(snapshot: &Snapshot, stage: &Stage, info: &StageInfo) -> bo
     let mut saved_stages = snapshot.manifest.iter().flat_map(|manifest| &manifest.stages);
     let saved_reshards = saved_stages.find(|saved| saved.id == stage.id).map_or(0, |saved| saved.reshards);
     // A reshard may keep the number of workers, for example if only the shard key changes.
-    let is_resharded_since = saved_reshards != stage.reshards;
-    count_states(snapshot, stage) != info.workers || is_resharded_since
+    count_states(snapshot, stage) != info.workers || saved_reshards != stage.reshards
 }
 
 /// Fails unless `stage` may start empty. Call this if the `chosen` snapshot has no state for the stage.
@@ -610,8 +571,7 @@ fn check_start_without_states(
     chosen: &Candidate,
     layout_change: Option<&str>,
 ) -> Result<(), Failure> {
-    let began_before_snapshot = stage.first < chosen.snapshot.cursor.next;
-    if began_before_snapshot {
+    if stage.first < chosen.snapshot.cursor.next {
         return Err(unloadable(info, &chosen.snapshot, "the snapshot has no state for this stage"));
     }
     // The stage began at the snapshot or later. So it can have handled calls only if an entry after the
@@ -634,8 +594,7 @@ fn check_reshard(
     change: &str,
 ) -> Result<(), Failure> {
     let refusal = |way_out: &str| unloadable(info, &chosen.snapshot, &format!("{change}; {way_out}"));
-    let has_reshard_setting = config.reshards.iter().any(|(name, _)| *name == info.name);
-    if !has_reshard_setting {
+    if !config.reshards.iter().any(|(name, _)| *name == info.name) {
         return Err(refusal("call `reshard` to move the state to the new workers"));
     }
     // The new workers will replay the entries after the snapshot. The old workers handled the entries before
@@ -671,9 +630,24 @@ pub(crate) fn check_dropped_effects(
     config: &Config,
 ) -> Result<(), Failure> {
     for (position_key, first_pending) in pending {
-        let is_dropped = owner_of_position(new, position_key).is_none();
-        if is_dropped {
-            check_drop_is_announced(old, position_key, *first_pending, config)?;
+        if owner_of_position(new, position_key).is_some() {
+            continue;
+        }
+        // Old data may have a position without a stage in the manifest.
+        let name = owner_of_position(old, position_key)
+            .map_or_else(|| &position_key[EFFECT_PREFIX.len()..], |stage| &stage.name);
+
+        // `removed_stage` may give the effect's name or its id.
+        if !config
+            .removed_stages
+            .iter()
+            .any(|removed| removed == name || position_name(removed) == *position_key)
+        {
+            let reason = format!(
+                "this build lacks the effect `{name}`, which hasn't handled the calls from this sequence on; \
+                 call `removed_stage` to discard the pending effects, or `renamed_stage` to keep them"
+            );
+            return Err(Failure::new(FailureKind::Settings, reason).at(*first_pending));
         }
     }
     Ok(())
@@ -681,28 +655,4 @@ pub(crate) fn check_dropped_effects(
 
 fn owner_of_position<'a>(manifest: &'a Manifest, position_key: &str) -> Option<&'a Stage> {
     manifest.effects().find(|stage| position_name(&stage.id) == position_key)
-}
-
-/// Fails unless a `removed_stage` setting names the dropped effect whose position is stored under
-/// `position_key`. `first_pending` is the effect's first unhandled call, for the error.
-fn check_drop_is_announced(
-    old: &Manifest,
-    position_key: &str,
-    first_pending: Sequence,
-    config: &Config,
-) -> Result<(), Failure> {
-    let name = match owner_of_position(old, position_key) {
-        Some(stage) => stage.name.as_str(),
-        // `old` doesn't list the effect. The key is a prefix plus the effect's escaped id, so use the id.
-        None => &position_key[EFFECT_PREFIX.len()..],
-    };
-    // `removed_stage` may give the effect's name or its id. `position_name` turns an id into a key.
-    if config.removed_stages.iter().any(|removed| removed == name || position_name(removed) == position_key) {
-        return Ok(());
-    }
-    let reason = format!(
-        "this build lacks the effect `{name}`, which hasn't handled the calls from this sequence on; \
-         call `removed_stage` to discard the pending effects, or `renamed_stage` to keep them"
-    );
-    Err(Failure::new(FailureKind::Settings, reason).at(first_pending))
 }

@@ -4,8 +4,6 @@
 //! same inputs. Only plain stages run for this. So it covers only the shards whose upstream stages are all
 //! plain.
 
-use std::ops::Range;
-
 use disruptor_journal::Sequence;
 
 use crate::base::declaration::{Declaration, StageKind};
@@ -36,8 +34,7 @@ fn routing_stages<D: Declaration>() -> Vec<usize> {
         // The upstream stages may compute the shard's key, so they must run too. If one of them is stateful
         // or an effect, it can't run just for this check, so the shard is left out.
         let upstream: Vec<usize> = upstream_rows::<D>(row).into_iter().filter_map(stage_of::<D>).collect();
-        let is_upstream_plain = upstream.iter().all(|&index| D::STAGES[index].kind == StageKind::Plain);
-        if is_upstream_plain {
+        if upstream.iter().all(|&index| D::STAGES[index].kind == StageKind::Plain) {
             needed.extend(upstream);
             needed.push(stage);
         }
@@ -85,7 +82,15 @@ pub(crate) fn recent_inputs<D: Declaration>(
     let mut look_back = SAMPLED_ENTRIES;
     loop {
         // The range may begin before the log does. The search then starts at the log's first entry.
-        add_logged_inputs(&mut inputs, log, (next - look_back)..next, skipped)?;
+        log.find(next - look_back, |sequence, entry| {
+            if sequence < next
+                && let Entry::Call { input, .. } = entry
+                && !skipped.contains(&sequence)
+            {
+                add_input(&mut inputs, input);
+            }
+            sequence >= next || inputs.len() == MAX_SAMPLES
+        })?;
         for sample in previous {
             add_input(&mut inputs, &sample.input);
         }
@@ -96,25 +101,6 @@ pub(crate) fn recent_inputs<D: Declaration>(
         // The last entries may have no call, for example if they only fire timers. So look further back.
         look_back = look_back.saturating_mul(16);
     }
-}
-
-fn add_logged_inputs(
-    inputs: &mut Vec<Vec<u8>>,
-    log: &impl Source,
-    sequences: Range<Sequence>,
-    skipped: &[Sequence],
-) -> Result<(), Failure> {
-    log.find(sequences.start, |sequence, entry| {
-        let is_past_range = sequence >= sequences.end;
-        if !is_past_range
-            && let Entry::Call { input, .. } = entry
-            && !skipped.contains(&sequence)
-        {
-            add_input(inputs, input);
-        }
-        is_past_range || inputs.len() == MAX_SAMPLES
-    })?;
-    Ok(())
 }
 
 fn add_input(inputs: &mut Vec<Vec<u8>>, input: &[u8]) {
@@ -136,8 +122,11 @@ pub(crate) fn sample<D: Declaration>(
     let Some(mut router) = Machine::router(recipe, &routing_stages::<D>()) else { return Vec::new() };
     let stage_id = |name: &str| manifest.stage(name).id.clone();
     let to_sample = |input: Vec<u8>| {
-        let routes = router.route(&input);
-        let workers = routes.into_iter().map(|(shard_name, worker)| (stage_id(shard_name), worker)).collect();
+        let workers = router
+            .route(&input)
+            .into_iter()
+            .map(|(shard_name, worker)| (stage_id(shard_name), worker))
+            .collect();
         Sample { input, workers }
     };
     inputs.into_iter().map(to_sample).collect()
@@ -163,9 +152,7 @@ pub(super) fn rerouted<D: Declaration>(
     for sample in &snapshot.samples {
         for (name, new_worker) in router.route(&sample.input) {
             let mut recorded = sample.workers.iter();
-            let has_moved =
-                recorded.any(|(id, old_worker)| *old_worker != new_worker && is_comparable(id, name));
-            if has_moved {
+            if recorded.any(|(id, old_worker)| *old_worker != new_worker && is_comparable(id, name)) {
                 rerouted.push(name);
             }
         }

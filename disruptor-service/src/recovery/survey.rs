@@ -11,10 +11,10 @@ use super::routes;
 use crate::base::declaration::Declaration;
 use crate::base::failure::{Failure, FailureKind};
 use crate::config::Config;
-use crate::snapshot::{NOTES, Saved, Snapshot};
+use crate::snapshot::{NOTES, Snapshot};
 use crate::stages::wiring::Recipe;
 use crate::stored::decisions::Decisions;
-use crate::stored::entry::Entry;
+
 use crate::stored::manifest::{self, Manifest, Stage};
 use crate::stored::outputs::Written;
 use crate::stored::source::Source;
@@ -90,10 +90,7 @@ pub(crate) fn survey<D: Declaration>(
     let lists_stages = stored_manifest.is_some() || newest.is_some();
     let manifest = stored_manifest.unwrap_or_else(|| {
         // No manifest is stored, so reconstruct one. The log has a separate list of the effects.
-        let effects = match log.listed_effects() {
-            Ok(Some(effects)) => effects,
-            Ok(None) | Err(_) => Vec::new(),
-        };
+        let effects = log.listed_effects().ok().flatten().unwrap_or_default();
         infer_manifest(newest, decisions, &effects)
     });
     let pending_effects = log.pending_effects()?;
@@ -102,10 +99,7 @@ pub(crate) fn survey<D: Declaration>(
     }
     // A snapshot holds sample inputs, and says which worker of a shard got each. Find the shards in which
     // this build would send one of those inputs to another worker.
-    let rerouted = match newest {
-        Some(snapshot) => routes::rerouted(recipe, snapshot, &manifest, config),
-        None => Vec::new(),
-    };
+    let rerouted = newest.map_or_default(|snapshot| routes::rerouted(recipe, snapshot, &manifest, config));
     Ok(Survey {
         is_standby: false,
         log: sequences,
@@ -129,43 +123,28 @@ fn read_snapshots(
     let mut snapshots = Vec::new();
     // Each snapshot is stored as a note, a named value that is kept with the log.
     for name in NOTES {
-        let Some(bytes) = read_snapshot_note(log, name, problem)? else { continue };
+        let bytes = match log.note(name) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => continue,
+            Err(error @ Error::Damaged { .. }) => {
+                *problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
+                continue;
+            }
+            Err(error) => return Err(Failure::storage(error)),
+        };
         let snapshot = match Snapshot::decode(&bytes) {
             Ok(snapshot) => snapshot,
             // This build doesn't know the snapshot's format. With `ignore_snapshots`, that doesn't matter.
             Err(failure) if failure.kind == FailureKind::Version && config.ignores_snapshots => continue,
             Err(failure) => return Err(failure),
         };
-        let next_state_change = find_state_change(log, snapshot.cursor.next..log_end)?;
+        let next = snapshot.cursor.next;
+        let next_state_change =
+            if next < log_end { log.find(next, |_, entry| entry.can_change_state())? } else { None };
         snapshots.push(Candidate { snapshot: snapshot.into(), bytes: bytes.len(), next_state_change });
     }
     snapshots.sort_by_key(|it| std::cmp::Reverse(it.snapshot.recency()));
     Ok(snapshots)
-}
-
-/// Returns the bytes of the snapshot that the log stores under `name`, or `None` if the snapshot is missing
-/// or damaged. Damage is described in `problem`.
-fn read_snapshot_note(
-    log: &impl Source,
-    name: &str,
-    problem: &mut Option<String>,
-) -> Result<Option<Vec<u8>>, Failure> {
-    match log.note(name) {
-        Ok(bytes) => Ok(bytes),
-        Err(error @ Error::Damaged { .. }) => {
-            *problem = Some(format!("recovery ignored a damaged snapshot: {error}"));
-            Ok(None)
-        }
-        Err(error) => Err(Failure::storage(error)),
-    }
-}
-
-/// Returns the sequence of the first entry that can change a state, in `tail`, the last part of the log.
-fn find_state_change(log: &impl Source, tail: Range<Sequence>) -> Result<Option<Sequence>, Failure> {
-    if tail.is_empty() {
-        return Ok(None);
-    }
-    log.find(tail.start, |_, entry: Entry<'_>| entry.can_change_state())
 }
 
 /// Returns the newest manifest, from the log's note or from the copies that `snapshots` hold. If the note is
@@ -188,17 +167,20 @@ fn read_manifest(
     // A copy can be newer than the note, if the note's last change was lost together with the end of the log.
     let copies = snapshots.iter().filter_map(|candidate| candidate.snapshot.manifest.clone());
     // In a tie, `max_by_key` returns the last item, so the note wins.
-    let all_manifests = copies.chain(from_note);
-    Ok(all_manifests.max_by_key(|manifest| manifest.generation))
+    Ok(copies.chain(from_note).max_by_key(|manifest| manifest.generation))
 }
 
 /// Reconstructs a manifest for data that was stored without one. `effects` has the names of the effects.
 fn infer_manifest(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &[String]) -> Manifest {
-    let saved: &[Saved] = match snapshot {
-        Some(snapshot) => &snapshot.states,
-        None => &[],
-    };
-    let mut stages = infer_saved_stages(saved, decisions);
+    let saved = snapshot.map_or(&[][..], |snapshot| &snapshot.states);
+    let mut stages = Vec::new();
+    // A snapshot has one state for each worker of a stage.
+    for workers in saved.chunk_by(|one, other| one.stage == other.stage) {
+        let name = &workers[0].stage;
+        // A stage that isn't in `new_stages` began at 0.
+        let first_sequence = decisions.new_stages.get(name).copied().unwrap_or(0);
+        stages.push(Stage { workers: Some(workers.len()), ..Stage::new(name, first_sequence) });
+    }
     let mut retired = Vec::new();
     // `new_stages` has the stateful stages that were added to the service later. Those with a state in the
     // snapshot are in `stages` already.
@@ -217,17 +199,4 @@ fn infer_manifest(snapshot: Option<&Snapshot>, decisions: &Decisions, effects: &
     }
     stages.extend(effects.iter().map(|name| Stage { is_effect: true, ..Stage::new(name, 0) }));
     Manifest::with_stages(stages, retired)
-}
-
-/// Returns the stages whose states a snapshot has saved.
-fn infer_saved_stages(saved: &[Saved], decisions: &Decisions) -> Vec<Stage> {
-    let mut stages = Vec::new();
-    // A snapshot has one state for each worker of a stage.
-    for workers in saved.chunk_by(|one, other| one.stage == other.stage) {
-        let name = &workers[0].stage;
-        // A stage that isn't in `new_stages` began at 0.
-        let first_sequence = decisions.new_stages.get(name).copied().unwrap_or(0);
-        stages.push(Stage { workers: Some(workers.len()), ..Stage::new(name, first_sequence) });
-    }
-    stages
 }

@@ -127,10 +127,7 @@ impl Watch {
             return true;
         }
         let mut stateful = plan.stages.iter().filter(|stage| !stage.is_effect);
-        stateful.any(|stage| {
-            let starts_after_end = stage.first > end;
-            starts_after_end || stage.resharded_at > end
-        })
+        stateful.any(|stage| stage.first > end || stage.resharded_at > end)
     }
 
     /// Whether the plan changes the stored manifest, and was made when the log didn't end at `end`.
@@ -167,8 +164,7 @@ impl Watch {
     ) -> Result<(), Failure> {
         let manifest = self.manifest_to_record(log, ports, build);
         // If the saved manifest can't be loaded, it is overwritten.
-        let is_saved = matches!(Manifest::load(log), Ok(Some(saved)) if saved == manifest);
-        if !is_saved {
+        if !matches!(Manifest::load(log), Ok(Some(saved)) if saved == manifest) {
             manifest.save(log)?;
         }
         self.switch_to(manifest, ports);
@@ -183,7 +179,9 @@ impl Watch {
             manifest.build = build.id;
         }
         let build = build.id;
-        if self.may_differ_from_last_leader(&manifest, build) {
+        // Replicas are upgraded at different times, so even the same build can have other states than
+        // the last leader.
+        if manifest.build != build || !manifest.run_shares_leaders_states(self.first_entry) {
             // The standbys' states may then differ from this leader's too. So tell each standby that runs
             // `build` to replace its states with a snapshot that this leader takes after `build_from`.
             manifest.build = build;
@@ -193,11 +191,5 @@ impl Watch {
             manifest.generation = self.stored.generation + 1;
         }
         manifest
-    }
-
-    /// Whether this run's states may differ from the last leader's. Replicas are upgraded at different times,
-    /// so even the same build can have different states.
-    fn may_differ_from_last_leader(&self, manifest: &Manifest, build: u32) -> bool {
-        manifest.build != build || !manifest.run_shares_leaders_states(self.first_entry)
     }
 }

@@ -99,13 +99,6 @@ struct Start {
     survey: Survey,
 }
 
-impl Start {
-    /// Returns the last entry that the state already includes when the replay begins, or -1 for none.
-    fn last_included(&self) -> Sequence {
-        self.first - 1
-    }
-}
-
 impl<D: Declaration> Replay<D> {
     /// Replays the log, and compares the replies, outputs and snapshots with the hashes in the log. A first
     /// replay recovers as [`start`](crate::Builder::start) would. If possible, a second replay begins
@@ -119,7 +112,10 @@ impl<D: Declaration> Replay<D> {
         let manifest = self.plan(stored.survey.clone())?.manifest;
         let recovery = self.replay_like_real_start(&mut stored, &manifest)?;
         // The recovery has checked only the entries from its snapshot on. Replay again from further back.
-        let Some(oldest) = self.oldest_start_before(recovery.first, &stored, &manifest) else {
+        // This build can't reproduce the recorded results of the entries before `replays_from`.
+        let wanted = manifest.replays_from..recovery.first;
+        let mut oldest_first = self.possible_starts(&stored, &manifest).into_iter().rev();
+        let Some(oldest) = oldest_first.find(|start| wanted.contains(&start.first)) else {
             return Ok(recovery);
         };
         let mut verified = self.replay_and_compare(&stored, &oldest.survey, &manifest)?;
@@ -128,14 +124,6 @@ impl<D: Declaration> Replay<D> {
         // Only the recovery shows what the service would do if it were started on this data.
         verified.starts = recovery.starts;
         Ok(verified)
-    }
-
-    /// Returns the oldest place before `end` at which a replay can begin: a snapshot, or sequence 0.
-    fn oldest_start_before(&self, end: Sequence, stored: &Stored, manifest: &Manifest) -> Option<Start> {
-        // This build can't reproduce the recorded results of the entries before `replays_from`.
-        let wanted = manifest.replays_from..end;
-        let mut oldest_first = self.possible_starts(stored, manifest).into_iter().rev();
-        oldest_first.find(|start| wanted.contains(&start.first))
     }
 
     /// Replays as the service would at its start, and sets `starts` to whether that start would succeed.
@@ -151,8 +139,7 @@ impl<D: Declaration> Replay<D> {
             let Some(difference) = &verified.difference else {
                 return Ok(Verification { starts: true, ..verified });
             };
-            let is_accepted = use_up(&mut unused_acceptances, difference.sequence);
-            if !is_accepted {
+            if !use_up(&mut unused_acceptances, difference.sequence) {
                 return Ok(Verification { starts: false, ..verified });
             }
             // Record the acceptance, in memory only, and replay again. It turns off the comparison of all
@@ -176,8 +163,7 @@ impl<D: Declaration> Replay<D> {
                 Ok(verified) => return Ok(verified),
                 Err(failure) => failure,
             };
-            let is_skipped = self.decide_to_skip(stored, &failure, unused_skips)?;
-            if !is_skipped {
+            if !self.decide_to_skip(stored, &failure, unused_skips)? {
                 return Err(failure);
             }
             stored.decisions.skip_or_accept_divergence(&failure, Some(manifest), stored.survey.log.end);
@@ -193,10 +179,7 @@ impl<D: Declaration> Replay<D> {
         failure: &Failure,
         unused_skips: &mut Vec<Sequence>,
     ) -> Result<bool, Failure> {
-        let Some(sequence) = failure.sequence else { return Ok(false) };
-        if !failure.can_be_skipped() {
-            return Ok(false);
-        }
+        let Some(sequence) = failure.sequence.filter(|_| failure.can_be_skipped()) else { return Ok(false) };
         // A refusal is a client's call whose output can't be stored. The leader skips it by itself, but only
         // if no earlier run can have handled it.
         if failure.is_refusal && !self.may_be_handled(stored, sequence)? {
@@ -216,8 +199,7 @@ impl<D: Declaration> Replay<D> {
         let start = self.nearest_start(&stored, sequence)?;
         let mut pass = self.begin_pass(&stored, start.survey)?;
         while pass.machine.next_sequence() <= sequence {
-            let has_log_ended = pass.step()?.is_none();
-            if has_log_ended {
+            if pass.step()?.is_none() {
                 break;
             }
         }
@@ -236,7 +218,7 @@ impl<D: Declaration> Replay<D> {
             return Err(unreadable("the log is empty"));
         }
         let lowest = match latest_first.last() {
-            Some(earliest) if earliest.first > 0 => earliest.last_included(),
+            Some(earliest) if earliest.first > 0 => earliest.first - 1,
             _ => 0,
         };
         let no_state = || {
@@ -247,33 +229,26 @@ impl<D: Declaration> Replay<D> {
         if !(lowest..=highest).contains(&sequence) {
             return Err(no_state());
         }
-        latest_first.into_iter().find(|start| start.last_included() <= sequence).ok_or_else(no_state)
+        latest_first.into_iter().find(|start| start.first <= sequence + 1).ok_or_else(no_state)
     }
 
     /// Prints the state at this sequence or, for `None`, the result of [`verify`](Self::verify). Returns the
     /// program's exit code: 1 for a difference or a failure, and 2 if the log can't be read.
     pub fn print(&self, state_at: Option<Sequence>) -> ExitCode {
         let printed = match state_at {
-            Some(sequence) => self.print_state(sequence),
-            None => self.print_verification(),
+            Some(sequence) => self.state_at(sequence).map(|state| {
+                print_line(io::stdout(), state.to_string());
+                ExitCode::SUCCESS
+            }),
+            None => self.verify().map(|verified| {
+                print_line(io::stdout(), verified.to_string());
+                ExitCode::from(u8::from(verified.difference.is_some()))
+            }),
         };
         printed.unwrap_or_else(|failure| {
             print_line(io::stderr(), format_args!("error: {failure}"));
             ExitCode::from(if failure.kind == FailureKind::Unreadable { 2 } else { 1 })
         })
-    }
-
-    fn print_state(&self, sequence: Sequence) -> Result<ExitCode, Failure> {
-        let text = self.state_at(sequence)?.to_string();
-        print_line(io::stdout(), text);
-        Ok(ExitCode::SUCCESS)
-    }
-
-    fn print_verification(&self) -> Result<ExitCode, Failure> {
-        let verified = self.verify()?;
-        let text = verified.to_string();
-        print_line(io::stdout(), text);
-        Ok(if verified.difference.is_some() { ExitCode::from(1) } else { ExitCode::SUCCESS })
     }
 
     /// Reads the service's stored data, and adds the skips that this build's settings force.
@@ -362,14 +337,10 @@ impl<D: Declaration> Replay<D> {
         for candidate in &stored.survey.snapshots {
             // `start_if_usable` would choose the newest usable snapshot, so show it only this one.
             let survey = stored.survey.with_only(Some(candidate), manifest);
-            if let Some(start) = self.start_if_usable(candidate.snapshot.cursor.next, survey) {
-                starts.push(start);
-            }
+            starts.extend(self.start_if_usable(candidate.snapshot.cursor.next, survey));
         }
         let without_snapshots = stored.survey.with_only(None, manifest);
-        if let Some(start) = self.start_if_usable(0, without_snapshots) {
-            starts.push(start);
-        }
+        starts.extend(self.start_if_usable(0, without_snapshots));
         starts
     }
 
@@ -379,7 +350,7 @@ impl<D: Declaration> Replay<D> {
         let plan = self.plan(survey.clone()).ok()?;
         // Even if `survey` has a snapshot, the plan may ignore it and begin at 0.
         let planned_first = plan.snapshot.map_or(0, |snapshot| snapshot.cursor.next);
-        if planned_first == first { Some(Start { first, survey }) } else { None }
+        (planned_first == first).then_some(Start { first, survey })
     }
 
     /// Sets up a replay: creates the stages, restores the snapshot that the plan for `survey` chooses, if

@@ -46,23 +46,10 @@ pub(super) struct Stepped<'a, D: Declaration> {
     machine: &'a mut Machine<D>,
 }
 
-/// The input and the results of an applied entry.
-struct Applied {
-    /// `None` if the entry isn't a call.
-    input: Option<Vec<u8>>,
-    results: Results,
-}
-
 /// An entry for which the log has no hash so far.
 struct Unverified {
     is_call: bool,
     results: Results,
-}
-
-impl Unverified {
-    fn is_call_or_has_outputs(&self) -> bool {
-        self.is_call || self.results.outputs().next().is_some()
-    }
 }
 
 /// What the comparison of hashes at one entry has found.
@@ -75,10 +62,7 @@ enum Finding {
 
 impl Finding {
     fn of(verified: Result<(), Failure>) -> Self {
-        match verified {
-            Ok(()) => Self::Nothing,
-            Err(failure) => Self::Divergence(failure),
-        }
+        verified.err().map_or(Self::Nothing, Self::Divergence)
     }
 }
 
@@ -245,8 +229,16 @@ impl<D: Declaration> Pass<D> {
     /// these details.
     pub(super) fn explain(mut self, failure: Failure, stream: &Path) -> Result<Difference, Failure> {
         let sequence = failure.sequence.unwrap_or_default();
-        let Applied { input, results } = self.replay_through(sequence)?;
-        let recorded_outputs = recorded_outputs_of(stream, sequence);
+        let mut input = None;
+        let mut results = Results::default();
+        while self.machine.next_sequence() <= sequence
+            && let Some(step) = self.step()?
+        {
+            input = if let Entry::Call { input, .. } = step.entry { Some(input.to_vec()) } else { None };
+            results = step.results;
+        }
+        let recorded_outputs = recorded_outputs(stream, sequence..sequence + 1)
+            .map(|mut found| found.remove(&sequence).unwrap_or_default());
         let outputs = results.payloads();
         let is_call = input.is_some();
         let reason = match &recorded_outputs {
@@ -257,30 +249,12 @@ impl<D: Declaration> Pass<D> {
         };
         Ok(Difference { sequence, reason, input, reply: results.reply, outputs, recorded_outputs })
     }
-
-    /// Applies the entries up to and including `last`, or up to the end of the log. Returns the final one.
-    fn replay_through(&mut self, last: Sequence) -> Result<Applied, Failure> {
-        let mut latest = Applied { input: None, results: Results::default() };
-        while self.machine.next_sequence() <= last {
-            let Some(Stepped { entry, results, .. }) = self.step()? else { break };
-            let input = if let Entry::Call { input, .. } = entry { Some(input.to_vec()) } else { None };
-            latest = Applied { input, results };
-        }
-        Ok(latest)
-    }
-}
-
-/// Returns the payloads that the output stream has for one entry, or `None` if the stream can't tell.
-fn recorded_outputs_of(stream: &Path, sequence: Sequence) -> Option<Vec<Vec<u8>>> {
-    let mut by_entry = recorded_outputs(stream, sequence..sequence + 1)?;
-    Some(by_entry.remove(&sequence).unwrap_or_default())
 }
 
 /// Compares the outputs of these replayed entries with those in the output stream, whose directory is
 /// `stream`. Returns the first divergence, or `None` if there is none or nothing can be compared.
 fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) -> Option<Failure> {
-    let is_worth_comparing = entries.values().any(Unverified::is_call_or_has_outputs);
-    if !is_worth_comparing {
+    if !entries.values().any(|entry| entry.is_call || entry.results.outputs().next().is_some()) {
         return None;
     }
     let (first, _) = entries.first_key_value()?;
@@ -293,9 +267,7 @@ fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) ->
         let stored = recorded.get(&sequence).map(Vec::as_slice).unwrap_or_default();
         // A crash may have cut the output stream off in the middle of the last entry's outputs. So for
         // `last_recorded`, a prefix is enough.
-        let is_same =
-            if sequence == last_recorded { replayed.starts_with(stored) } else { replayed == stored };
-        if !is_same {
+        if if sequence != last_recorded { replayed.starts_with(stored) } else { replayed != stored } {
             return Some(Failure::new(FailureKind::Diverged, "the outputs differ").at(sequence));
         }
     }

@@ -218,13 +218,6 @@ impl<D: Declaration> Registration<D> {
     }
 }
 
-/// Returns how many events the queue of the service's log holds, and the maximum size of an event.
-fn log_limits<D: Declaration>(shared: &Shared<D>) -> Result<(usize, usize), CallError> {
-    let current = lock(&shared.current);
-    let streams = current.streams.as_ref().ok_or(CallError::Closed)?;
-    Ok((streams.log.ring_size(), streams.log.max_event_bytes()))
-}
-
 impl<D: Declaration> Connection<D> {
     /// Connects a client, once the service has processed its earlier calls, and resumes or opens its session
     /// if it wants one. See [`Service::connect`](crate::Service::connect).
@@ -234,7 +227,9 @@ impl<D: Declaration> Connection<D> {
     ) -> Result<Self, CallError> {
         let registration =
             Registration { shared: Arc::clone(shared), client, mailbox: Arc::new(Mailbox::new()) };
-        let (queue_capacity, max_event_bytes) = log_limits(shared)?;
+        let limits =
+            lock(&shared.current).streams.as_ref().map(|it| (it.log.ring_size(), it.log.max_event_bytes()));
+        let (queue_capacity, max_event_bytes) = limits.ok_or(CallError::Closed)?;
         let run = if session.is_some() { shared.run() } else { None };
         // Connecting waits for the service. `_hold` keeps the client's session from expiring meanwhile.
         let _hold = run.and_then(|run| Hold::new(&run.ports.sessions, client));
@@ -445,7 +440,14 @@ impl<D: Declaration> Connection<D> {
         if self.uncompared_retries.is_empty() {
             return Ok(());
         }
-        self.start_comparison()?;
+        let shared = &self.registration.shared;
+        let log = shared.log().ok_or(CallError::Closed)?;
+        let gate = Arc::clone(&shared.gate);
+        let retries = std::mem::take(&mut self.uncompared_retries);
+        // Until the comparison is done, `try_compare` returns `Busy`, and its caller waits for
+        // `gate.changed`. So wake that caller at the end.
+        let on_done = move || _ = gate.changed.notify(usize::MAX);
+        self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, retries, on_done));
         Err(CallError::Busy)
     }
 
@@ -455,23 +457,9 @@ impl<D: Declaration> Connection<D> {
     #[inline]
     fn finish_comparison(&mut self) -> Result<(), CallError> {
         let Some(comparison) = &self.comparison else { return Ok(()) };
-        let Some(result) = comparison.result() else { return Err(CallError::Busy) };
-        let mismatches = result?;
+        let mismatches = comparison.result().ok_or(CallError::Busy)??;
         self.mismatches.extend(mismatches.into_iter().map(|mismatch| (mismatch.number, mismatch.error)));
         self.comparison = None;
-        Ok(())
-    }
-
-    /// Starts to compare the inputs of `uncompared_retries` with the log, on another thread.
-    fn start_comparison(&mut self) -> Result<(), CallError> {
-        let shared = &self.registration.shared;
-        let log = shared.log().ok_or(CallError::Closed)?;
-        let gate = Arc::clone(&shared.gate);
-        let retries = std::mem::take(&mut self.uncompared_retries);
-        // Until the comparison is done, `try_compare` returns `Busy`, and its caller waits for
-        // `gate.changed`. So wake that caller at the end.
-        let on_done = move || _ = gate.changed.notify(usize::MAX);
-        self.comparison = Some(Comparison::start::<D>(&shared.gate.reader, log, retries, on_done));
         Ok(())
     }
 
@@ -598,10 +586,7 @@ impl<D: Declaration> Connection<D> {
         // replies are stored in `resumed`. So stop at the first of those replies.
         let first_call_to_resend = self.min_next_number.max(self.acknowledged);
         let first_stored_reply = self.resumed.first_sequence_from(first_call_to_resend);
-        self.messages_end = match first_stored_reply {
-            Some(reply_sequence) => reply_sequence.min(released_end),
-            None => released_end,
-        };
+        self.messages_end = first_stored_reply.map_or(released_end, |sequence| sequence.min(released_end));
     }
 
     /// Passes the outcomes of the retries to `each`, and then the replies to the new calls. A retry gets its
@@ -609,10 +594,7 @@ impl<D: Declaration> Connection<D> {
     #[inline]
     fn pass_outcomes(&mut self, mut each: impl FnMut(u64, Outcome<D::Reply>)) {
         for number in self.retries.drain(..) {
-            match self.mismatches.remove(&number) {
-                Some(error) => each(number, Err(error)),
-                None => each(number, self.resumed.outcome(number)),
-            }
+            each(number, self.mismatches.remove(&number).map_or_else(|| self.resumed.outcome(number), Err));
         }
         for (number, answer) in self.replies.drain(..) {
             each(number, Ok(answer));

@@ -12,7 +12,6 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use disruptor_engine::PublishError;
-use disruptor_journal::Sequence;
 
 use super::connection::{Connection, Hello};
 use super::request::Request;
@@ -69,11 +68,8 @@ impl<D: Declaration> Inner<D> {
         }
         let mut opening = pin!(Connection::open(shared, self.hello.clone()));
         let deadline = Instant::now().checked_add(shared.config.timeout);
-        match block_on(deadline, |context| opening.as_mut().poll(context)) {
-            Some(opened) => self.connection = Some(opened?),
-            // The deadline has passed.
-            None => return Err(CallError::Recovering),
-        }
+        let opened = block_on(deadline, |context| opening.as_mut().poll(context));
+        self.connection = Some(opened.ok_or(CallError::Recovering)??);
         self.sent_on_connection = 0;
         // Discard the replies that are left from the old connection. Their calls are still in `unanswered`,
         // so the new connection resends the calls, and gets the replies again.
@@ -124,31 +120,32 @@ impl<D: Declaration> Inner<D> {
         let unanswered_calls = self.unanswered.len();
         let connection = self.flush(shared)?;
         let sequence_before_call = connection.processed();
-        let input = encode_within_limit(connection, input)?;
+        let max_bytes = connection.max_input_bytes();
+        let mut input = connection.encode(input, None)?.to_vec();
+        connection.admit(&mut input, 0)?;
+        if input.len() > max_bytes {
+            return Err(CallError::Publish(PublishError::TooLarge { bytes: input.len(), most: max_bytes }));
+        }
+
         if unanswered_calls >= connection.max_calls() {
             return Err(CallError::Busy);
         }
         let number = acknowledged + unanswered_calls as u64;
         let sent = connection.try_send(number, acknowledged, Instant::now(), std::iter::once(&input[..]));
         match sent {
-            Ok(()) => self.add_unanswered(input, sequence_before_call),
+            Ok(()) => {
+                // `hello.since` must be a sequence from before the oldest unanswered call.
+                if self.unanswered.is_empty() || self.hello.since.is_none() {
+                    self.hello.since = Some(sequence_before_call);
+                }
+                self.unanswered.push_back(input);
+                self.sent_on_connection += 1;
+            }
             // The next attempt connects again.
             Err(CallError::Recovering) => self.connection = None,
             Err(_) => {}
         }
         sent
-    }
-
-    /// Keeps the input of a call that was just sent, so that a new connection can send it again.
-    fn add_unanswered(&mut self, input: Vec<u8>, sequence_before_call: Sequence) {
-        // `hello.since` must be a sequence from before the oldest unanswered call. So if an older call is
-        // unanswered and `since` is set, keep it.
-        let is_oldest_call = self.unanswered.is_empty();
-        if is_oldest_call || self.hello.since.is_none() {
-            self.hello.since = Some(sequence_before_call);
-        }
-        self.unanswered.push_back(input);
-        self.sent_on_connection += 1;
     }
 
     /// Returns the next message or reply, in the order of the log. It connects again if necessary.
@@ -209,27 +206,13 @@ impl<D: Declaration> Inner<D> {
         }
         self.first_unanswered += 1;
         self.sent_on_connection -= 1;
-        let was_full = self.unanswered.len() >= max_calls;
-        if was_full {
+        if self.unanswered.len() >= max_calls {
             // Wake the senders that wait for room. They retry only after the `pop_front` below, because this
             // thread holds the session's lock.
             shared.gate.changed.notify(usize::MAX);
         }
         self.unanswered.pop_front();
     }
-}
-
-fn encode_within_limit<D: Declaration>(
-    connection: &mut Connection<D>,
-    input: &D::Input,
-) -> Result<Vec<u8>, CallError> {
-    let max_bytes = connection.max_input_bytes();
-    let mut encoded = connection.encode(input, None)?.to_vec();
-    connection.admit(&mut encoded, 0)?;
-    if encoded.len() > max_bytes {
-        return Err(CallError::Publish(PublishError::TooLarge { bytes: encoded.len(), most: max_bytes }));
-    }
-    Ok(encoded)
 }
 
 /// Takes the session's next message if it precedes `next_reply`, and counts it as received in `resume`.
@@ -261,9 +244,7 @@ impl<D: Declaration> LocalSession<D> {
     pub(crate) fn open(shared: &Arc<Shared<D>>, caller: Option<Caller>) -> Result<Self, CallError> {
         // The client's id gives access to the session, so don't use a generator that the program can seed.
         let random = RandomState::new();
-        let high_half = u128::from(random.hash_one(0));
-        let low_half = u128::from(random.hash_one(1));
-        let client = high_half << 64 | low_half;
+        let client = u128::from(random.hash_one(0)) << 64 | u128::from(random.hash_one(1));
         let hello = Hello { client, caller, session: Some(Resume::default()), ..Hello::default() };
         let mut inner = Inner {
             hello,
@@ -306,11 +287,7 @@ impl<D: Declaration> LocalSession<D> {
     pub fn receive(&self, timeout: Duration) -> Result<Option<Delivery<D::Reply>>, CallError> {
         let receive_until = |deadline| {
             let polled = block_on(deadline, |context| lock(&self.inner).poll_receive(&self.shared, context));
-            match polled {
-                Some(result) => result.map(Some),
-                // The deadline has passed.
-                None => Ok(None),
-            }
+            polled.transpose()
         };
         match Request::new(&self.shared).timeout(timeout).retry(receive_until) {
             // `retry` tries again after these errors until the deadline, so they mean a timeout.

@@ -5,21 +5,21 @@
 
 use std::borrow::Cow;
 use std::cell::RefCell;
-use std::pin::Pin;
+
 use std::sync::Arc;
-use std::task::Poll;
+
 use std::time::{Duration, Instant};
 
 use disruptor_journal::{EncodeBuffer, Sequence};
-use event_listener::{EventListener, Listener};
+use event_listener::Listener;
 use futures_timer::Delay;
-use futures_util::future::Either;
+use futures_util::future::{Either, select};
 
 use crate::base::declaration::{Declaration, Keeps};
 use crate::base::error::CallError;
 use crate::base::identity::Caller;
 use crate::base::sync::{catch_panic, lock};
-use crate::calls::gate::{Admission, Changed};
+use crate::calls::gate::Admission;
 use crate::calls::pending::{Answer, Deadline, Pending, promise};
 use crate::calls::retry::{Body, Claim, Sent, UnverifiedClaim};
 use crate::handler::state::State;
@@ -346,7 +346,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         match self.admit(input, body, deadline) {
             Ok((pending, Admission::New)) => Ok(Sent { pending, unverified: None }),
             Ok((pending, Admission::Retry)) => {
-                self.wake_collector();
+                // A retry adds no entry to the log, so only a marker makes the collector answer it.
+                self.shared.send_marker();
                 Ok(Sent { pending, unverified: None })
             }
             // The log has this id with different bytes, which may still encode the same input.
@@ -399,13 +400,6 @@ impl<'a, D: Declaration> Request<'a, D> {
         Ok((pending, Admission::New))
     }
 
-    /// Makes the collector answer a retry. It runs only when the ring has a new slot, and a retry adds
-    /// nothing to the log.
-    #[inline]
-    fn wake_collector(&self) {
-        self.shared.send_marker();
-    }
-
     /// Treats this call as a retry: asks for the reply of the logged call with the same id, and logs nothing.
     /// Returns `None` if the log has no such call.
     ///
@@ -422,7 +416,8 @@ impl<'a, D: Declaration> Request<'a, D> {
         let gate = &self.shared.gate;
         let logged_at = gate.admit_retry(&id, promise).map_err(|error| self.shared.explain_closed(error))?;
         let Some(sequence) = logged_at else { return Ok(None) };
-        self.wake_collector();
+        // A retry adds no entry to the log, so only a marker makes the collector answer it.
+        self.shared.send_marker();
         // So far only the ids match. Before the reply is used, this call must be compared with the logged
         // call.
         let log = self.shared.log().ok_or_else(|| self.shared.refusal())?;
@@ -484,8 +479,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         let backlog = current.streams.as_ref().map_or(0, |streams| streams.log.next_sequence() - from);
         let Some(run) = &current.run else { return false };
         // The feeder may wait until half of the ring is free, so half a ring of entries is enough.
-        let half_ring = (run.monitor.ring_size() / 2) as Sequence;
-        backlog >= half_ring
+        backlog >= (run.monitor.ring_size() / 2) as Sequence
     }
 
     /// Fails with `Recovering` until this replica has processed the entry `self.after`.
@@ -503,8 +497,7 @@ impl<'a, D: Declaration> Request<'a, D> {
         deadline: Option<Instant>,
     ) -> Result<Pending<T>, CallError> {
         let ports = self.queried_ports()?;
-        let runs_in_other_process = ports.peers.get().is_some_and(|peers| peers.runs(stage));
-        if runs_in_other_process {
+        if ports.peers.get().is_some_and(|peers| peers.runs(stage)) {
             let name = D::STAGES[stage].name;
             let reason = format!("a closure can't be sent to the process that runs `{name}`: use `ask`");
             return Err(CallError::Invalid { reason });
@@ -560,7 +553,11 @@ impl<'a, D: Declaration> Request<'a, D> {
             if !must_wait(&result, deadline) {
                 return result;
             }
-            self.wait_for_next_attempt(changed, deadline);
+            let retry_at = self.retry_interval().map(|interval| Instant::now() + interval);
+            match retry_at.into_iter().chain(deadline).min() {
+                Some(time) => drop(changed.wait_deadline(time)),
+                None => changed.wait(),
+            }
         }
     }
 
@@ -577,26 +574,13 @@ impl<'a, D: Declaration> Request<'a, D> {
         }
     }
 
-    fn wait_for_next_attempt(&self, changed: EventListener, deadline: Option<Instant>) {
-        let retry_at = self.retry_interval().map(|interval| Instant::now() + interval);
-        match (retry_at, deadline) {
-            (Some(retry_at), Some(deadline)) => drop(changed.wait_deadline(retry_at.min(deadline))),
-            (Some(time), None) | (None, Some(time)) => drop(changed.wait_deadline(time)),
-            (None, None) => changed.wait(),
-        }
-    }
-
     /// Returns how long a refused request may sleep before it tries again. `None` means that it may sleep
     /// until the service signals a change.
     fn retry_interval(&self) -> Option<Duration> {
         let is_own_effect = first_slot_held_by_own_effect(&self.shared.signals).is_some();
-        match self.shared.gate.retry_interval() {
-            // The log is full, so poll for room.
-            Some(interval) => Some(interval),
-            // An effect that waits for its own service must keep checking for a deadlock.
-            None if is_own_effect => Some(EFFECT_CHECK_INTERVAL),
-            None => None,
-        }
+        // Poll for room in a full log. An effect that waits for its own service must also keep checking for
+        // a deadlock.
+        self.shared.gate.retry_interval().or(is_own_effect.then_some(EFFECT_CHECK_INTERVAL))
     }
 
     /// Repeats `try_once` while the service is busy or recovering, until the deadline. This is
@@ -610,40 +594,30 @@ impl<'a, D: Declaration> Request<'a, D> {
     ) -> Result<T, CallError> {
         let deadline = Instant::now().checked_add(self.timeout);
         // The first attempt doesn't listen for changes, because listening allocates.
-        if let Some(result) = final_result(try_once(deadline), deadline) {
+        if let result = try_once(deadline)
+            && !must_wait(&result, deadline)
+        {
             return result;
         }
         let mut timer: Option<Delay> = None;
         loop {
             // Listen before the attempt, so that no change after it is missed.
             let changed = self.shared.gate.changed();
-            if let Some(result) = final_result(try_once(deadline), deadline) {
+            if let result = try_once(deadline)
+                && !must_wait(&result, deadline)
+            {
                 return result;
             }
             if timer.is_none() {
-                timer = deadline.map(timer_until);
+                timer =
+                    deadline.map(|deadline| Delay::new(deadline.saturating_duration_since(Instant::now())));
             }
-            change_or_timeout(changed, &mut timer).await;
+            match &mut timer {
+                Some(timer) => drop(select(timer, changed).await),
+                None => changed.await,
+            }
         }
     }
-}
-
-/// Returns the result of an attempt if it is final, or `None` if another attempt must follow. A result that
-/// isn't final is dropped here, so that the caller's future needn't store it during the wait.
-#[inline]
-fn final_result<T>(result: Result<T, CallError>, deadline: Option<Instant>) -> Option<Result<T, CallError>> {
-    if must_wait(&result, deadline) { None } else { Some(result) }
-}
-
-fn timer_until(deadline: Instant) -> Delay {
-    Delay::new(deadline.saturating_duration_since(Instant::now()))
-}
-
-fn change_or_timeout<R>(mut changed: Changed<R>, timer: &mut Option<Delay>) -> impl Future<Output = ()> {
-    std::future::poll_fn(move |context| {
-        let has_timed_out = timer.as_mut().is_some_and(|delay| Pin::new(delay).poll(context).is_ready());
-        if has_timed_out { Poll::Ready(()) } else { Pin::new(&mut changed).poll(context) }
-    })
 }
 
 /// Returns true if the refusal is temporary, and the deadline leaves time for another attempt.

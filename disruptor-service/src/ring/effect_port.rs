@@ -24,19 +24,8 @@ pub(crate) struct FollowUpQueue {
     pub(crate) last_logged_cause: Option<Cause>,
 }
 
-impl FollowUpQueue {
-    /// Returns how far the effect's position may move without the risk of losing a follow-up.
-    fn safe_position(&self) -> Sequence {
-        match self.calls.front() {
-            // The effect made the oldest follow-up while it handled the entry `cause.sequence`. Stay at that
-            // entry, so that after a crash the effect handles it again, and repeats the follow-up.
-            Some(follow_up) => follow_up.cause.sequence,
-            None => self.finished,
-        }
-    }
-}
-
 /// The state that an effect's stage shares with the rest of the service.
+#[derive(Default)]
 pub(crate) struct EffectPort {
     pub(crate) stage: usize,
     /// The effect has handled every entry below this position.
@@ -52,14 +41,7 @@ pub(crate) struct EffectPort {
 
 impl EffectPort {
     pub(crate) fn new(stage: usize, stored_position: Option<Position>) -> Self {
-        Self {
-            stage,
-            stored_position,
-            unstored_position: AtomicI64::new(0),
-            is_unknown_to_leader: Flag::default(),
-            error: Mutex::default(),
-            queue: Mutex::default(),
-        }
+        Self { stage, stored_position, ..Self::default() }
     }
 
     /// Returns a port without a stored position for each effect of a service.
@@ -98,7 +80,9 @@ impl EffectPort {
     pub(crate) fn change_queue<T>(&self, change: impl FnOnce(&mut FollowUpQueue) -> T) -> T {
         let mut queue = lock(&self.queue);
         let result = change(&mut queue);
-        self.advance(queue.safe_position());
+        // Stay at the entry for which the effect made the oldest follow-up, so that after a crash the effect
+        // handles that entry again, and repeats the follow-up.
+        self.advance(queue.calls.front().map_or(queue.finished, |follow_up| follow_up.cause.sequence));
         result
     }
 

@@ -34,15 +34,18 @@ pub(crate) enum Part {
     /// The effect with this index in the ports' effects has seen every call before the snapshot.
     Effect { effect: usize, has_unfinished_batch: bool },
     /// The collector's state, and the receipt of the last output before the snapshot.
-    Collector {
-        replies: Replies,
-        encode_clients: Frozen,
-        sessions: Box<Sessions>,
-        outboxes: Outboxes,
-        produced: Produced,
-        receipt: Option<Receipt>,
-        digest: Digest,
-    },
+    Collector(CollectorPart),
     /// The run is over, or has become a side run, so the thread that receives the parts exits.
     StopThread,
+}
+
+/// What the collector adds to a snapshot.
+pub(crate) struct CollectorPart {
+    pub(crate) replies: Replies,
+    pub(crate) encode_clients: Frozen,
+    pub(crate) sessions: Box<Sessions>,
+    pub(crate) outboxes: Outboxes,
+    pub(crate) produced: Produced,
+    pub(crate) receipt: Option<Receipt>,
+    pub(crate) digest: Digest,
 }

@@ -18,9 +18,12 @@ pub(crate) struct Placement {
 impl Placement {
     /// Fails if a core is listed twice, or if this process can't use it.
     pub(crate) fn check(&self) -> Result<(), String> {
-        for (index, core) in self.cores.iter().enumerate() {
-            check_usable(*core)?;
-            if self.cores[..index].contains(core) {
+        for (index, &core) in self.cores.iter().enumerate() {
+            // Only an attempt, on a temporary thread, shows what a container allows.
+            if let Ok(attempt) = thread::Builder::new().spawn(move || pin(core).map(drop)) {
+                attempt.join().unwrap_or(Ok(()))?;
+            }
+            if self.cores[..index].contains(&core) {
                 return Err(format!("core {core} is listed twice: give each thread its own core"));
             }
         }
@@ -37,13 +40,6 @@ impl Placement {
         let cores_for_stages = self.cores.len() - 1;
         cores_for_stages >= threads
     }
-}
-
-/// Fails if a thread can't be pinned to this core. This tries it on a temporary thread, because only an
-/// attempt shows what a container allows. If that thread can't start, or panics, the core counts as usable.
-fn check_usable(core: usize) -> Result<(), String> {
-    let Ok(attempt) = thread::Builder::new().spawn(move || pin(core).map(drop)) else { return Ok(()) };
-    attempt.join().unwrap_or(Ok(()))
 }
 
 /// Pins this thread. Other pipelines avoid the core until the result is dropped.

@@ -31,6 +31,7 @@ use crate::stored::entry::{ClientCall, Entry, OwnCall};
 use crate::stored::timers::{self, Due, DueCall, NEVER, Offer};
 
 /// The part of the ports that belongs to one worker of a stateful stage.
+#[derive(Default)]
 pub(crate) struct Port {
     /// The stage's index in the declaration.
     pub(crate) stage: usize,
@@ -120,6 +121,7 @@ pub(crate) struct QueuedRecord {
 }
 
 /// What the stages of one run share with the service's own threads. Each process of the run has its own.
+#[derive(Default)]
 pub(crate) struct Ports {
     pub(crate) signals: Arc<Signals>,
     pub(crate) workers: Vec<Port>,
@@ -131,7 +133,7 @@ pub(crate) struct Ports {
     pub(crate) has_side_run: Flag,
     /// Set if the run has several processes.
     pub(crate) peers: OnceLock<Arc<dyn Peers>>,
-    pub(crate) parts: Sender<Part>,
+    parts: Option<Sender<Part>>,
     /// The hash records whose slots haven't reached the collector yet.
     pub(crate) hash_records: Mutex<VecDeque<QueuedRecord>>,
     /// The same for the calls that name their client.
@@ -206,15 +208,9 @@ impl Ports {
             (0..info.workers).map(move |worker| Port {
                 stage,
                 worker,
-                outputs: Mutex::default(),
-                query_desk: Desk::default(),
-                offer: Mutex::default(),
-                first_call_timer: Number::default(),
-                has_ignored_call: Flag::default(),
-                busy_nanos: Number::default(),
                 plain_due: AtomicU64::new(NEVER),
                 call_due: AtomicU64::new(NEVER),
-                timer_count: AtomicUsize::new(0),
+                ..Port::default()
             })
         });
         Self {
@@ -222,42 +218,14 @@ impl Ports {
             workers: workers.collect(),
             effects,
             handler_times: D::STAGES.iter().map(|_| Arc::default()).collect(),
-            side_run: SideRun::default(),
-            has_side_run: Flag::default(),
-            peers: OnceLock::new(),
-            parts,
-            hash_records: Mutex::default(),
-            client_calls: Mutex::default(),
+            parts: Some(parts),
             identities: Arc::new(Identities::new(D::TOPOLOGY.ring)),
             sessions: Arc::new(Mutex::new(sessions)),
-            channels: ChannelPorts::default(),
-            last_output_receipt: Mutex::default(),
-            is_live: Flag::default(),
-            is_stopping: Flag::default(),
-            has_ended: Flag::default(),
-            is_snapshotting: Flag::default(),
-            is_snapshot_by_replay: Flag::default(),
-            is_replaying: Flag::default(),
-            replayed_entries: Number::default(),
-            moves_states_into_snapshot: Flag::default(),
-            clone_cost: Mutex::default(),
-            must_log_all_hashes: Flag::default(),
-            commits_hashes_first: Flag::default(),
-            first_unhashed: Number::default(),
-            time: Number::default(),
-            is_ending: Flag::default(),
-            calls_and_ticks: Number::default(),
-            output_count: Number::default(),
             first_mismatch: Number::new(Sequence::MAX),
             strict_from: Number::new(Sequence::MAX),
-            void_calls: Number::default(),
-            query_thread: ThreadWaker::default(),
-            warnings: Mutex::default(),
-            version: Number::default(),
             wake_at_sequence: Number::new(Sequence::MAX),
             wake_at_calls_and_ticks: Number::new(i64::MAX),
-            sleeps_until: AtomicU64::new(0),
-            error: Mutex::default(),
+            ..Self::default()
         }
     }
 
@@ -294,11 +262,7 @@ impl Ports {
             |error: &RunError| error.failure().and_then(|failure| failure.sequence).unwrap_or(Sequence::MAX);
         let error = error.into();
         let mut reported = lock(&self.error);
-        let ranks_first = match reported.as_ref() {
-            Some(previous) => rank(&error) < rank(previous),
-            None => true,
-        };
-        if ranks_first {
+        if reported.as_ref().is_none_or(|previous| rank(&error) < rank(previous)) {
             *reported = Some(error);
         }
         self.signals.supervisor.wake();
@@ -359,7 +323,9 @@ impl Ports {
     /// Sends a part of a snapshot to the thread that writes snapshots. If the run has ended, the part is
     /// discarded.
     pub(crate) fn send_snapshot_part(&self, part: Part) {
-        let _ = self.parts.send(part);
+        if let Some(parts) = &self.parts {
+            drop(parts.send(part));
+        }
     }
 
     /// Publishes the number of a worker's timers, and when the first ones are due. Wakes the supervisor if it
@@ -391,10 +357,6 @@ impl Ports {
         self.workers.iter().map(|port| port.due()).fold(Due::NEVER, Due::earliest)
     }
 
-    pub(crate) fn first_scheduled_call_due(&self) -> u64 {
-        self.due().call
-    }
-
     pub(crate) fn cancel_wake_at_sequence(&self) {
         self.wake_at_sequence.set(Sequence::MAX);
     }
@@ -416,7 +378,7 @@ impl Ports {
         // Timers fire in order, so this leaves out the calls that are due after `first_unoffered_due`.
         let later = Due { plain: self.due().plain, call: first_unoffered_due };
         let entries = timers::to_entries(offered_calls, later, until, max_calls);
-        if entries.is_empty() { None } else { Some(entries) }
+        (!entries.is_empty()).then_some(entries)
     }
 
     /// Takes each worker's offer. Returns the offered calls, and when the first of all other calls is due.
@@ -464,10 +426,9 @@ impl Ports {
         }
         // The call must be its worker's first call, and be due at `earliest_due`. Several workers may have a
         // call that is due then, so check them all.
-        self.workers.iter().any(|port| {
-            let has_earliest_call = port.due().call == earliest_due;
-            has_earliest_call && port.first_call_timer.get() == timer.cast_signed()
-        })
+        self.workers
+            .iter()
+            .any(|port| port.due().call == earliest_due && port.first_call_timer.get() == timer.cast_signed())
     }
 
     pub(crate) fn timer_count(&self) -> usize {

@@ -61,11 +61,8 @@ impl Desk {
     /// still reading the state, the state isn't dropped.
     pub(crate) fn close(&self) {
         let queries = std::mem::take(&mut *lock(&self.queries));
-        let state = match self.parked.try_lock() {
-            Ok(mut parked) => parked.take(),
-            // A running query holds the lock. Don't wait for that query.
-            Err(_) => None,
-        };
+        // A running query holds the lock. Don't wait for that query.
+        let state = self.parked.try_lock().ok().and_then(|mut parked| parked.take());
         // Both locks are released by now. A query that is dropped without having run fails for its caller.
         drop(queries);
         drop(state);

@@ -98,8 +98,7 @@ impl<D: Declaration> Sequencer<D> {
     /// Of the calls that a client sends together, only the first names the client, and the others inherit its
     /// identity. A snapshot can fall between these calls, so it must store that identity.
     pub(crate) fn inherited_identity(&self) -> Identity {
-        let has_identity = self.inherited_identity_flag == Header::IDENTIFIED;
-        if !has_identity {
+        if self.inherited_identity_flag != Header::IDENTIFIED {
             return Identity::default();
         }
         // `Identity::event` says that an entry has opened or closed a session. A call doesn't inherit that.
@@ -217,26 +216,20 @@ impl<D: Declaration> Sequencer<D> {
         // The time must never decrease from one slot to the next, even if this entry has an earlier one.
         self.cursor.time = self.cursor.time.max(time);
         let rule_flags = self.strict_flags(sequence) | self.checked_flag(sequence);
-        // This may change `latest_identity_index`, so it must come before `timer_or_identity_index`.
+        // This may change `latest_identity_index`, so it must come before the header.
         let origin_flags = self.record_origin(entry);
         slot.header = Header {
             sequence,
             time: self.cursor.time,
-            timer: self.timer_or_identity_index(entry),
+            // This field has two uses: a scheduled call's timer, or the index of the latest identity.
+            timer: match entry {
+                Entry::Call { origin: Origin::Timer { timer, .. }, .. } => timer,
+                _ => self.latest_identity_index,
+            },
             version: self.cursor.version,
             flags: Header::ENTRY | content_flags | rule_flags | origin_flags,
         };
         Ok(())
-    }
-
-    /// Returns the value for `Header::timer`, a field with two uses. For a scheduled call, it identifies the
-    /// call's timer. For any other entry, it is the index of the latest identity.
-    #[inline(always)]
-    fn timer_or_identity_index(&self, entry: Entry<'_>) -> u64 {
-        match entry {
-            Entry::Call { origin: Origin::Timer { timer, .. }, .. } => timer,
-            _ => self.latest_identity_index,
-        }
     }
 
     /// Checks that a message from another service is the next one in its channel. If so, this advances the
@@ -251,8 +244,7 @@ impl<D: Declaration> Sequencer<D> {
         else {
             return entry;
         };
-        let is_accepted = self.ports.channels.accept(sender, position_after, input);
-        if is_accepted { entry } else { Entry::Tick }
+        if self.ports.channels.accept(sender, position_after, input) { entry } else { Entry::Tick }
     }
 
     /// Decodes a call into the event, or acts on another entry. Returns the flags that say what the slot
@@ -332,8 +324,7 @@ impl<D: Declaration> Sequencer<D> {
     #[inline(always)]
     fn checked_flag(&self, sequence: Sequence) -> u32 {
         let was_handled_before = sequence < self.handled_below;
-        let is_checked = was_handled_before || self.checked_by_leader.contains(&sequence);
-        if is_checked { Header::CHECKED } else { 0 }
+        if was_handled_before || self.checked_by_leader.contains(&sequence) { Header::CHECKED } else { 0 }
     }
 
     /// Returns the flags that say where a call came from, or 0 if none applies. If the call has a caller or a

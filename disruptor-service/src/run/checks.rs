@@ -36,8 +36,7 @@ pub(crate) fn effect_that_acted_on(log: &impl Source, sequence: Sequence) -> Res
             continue;
         }
         let is_own = |name: &String| *name == position_name(&effect.id);
-        let is_past_call = positions.iter().any(|(name, position)| is_own(name) && *position > sequence);
-        if is_past_call {
+        if positions.iter().any(|(name, position)| is_own(name) && *position > sequence) {
             return Ok(Some(effect.name.clone()));
         }
     }
@@ -104,9 +103,12 @@ pub(crate) fn skip_obstacle<D: Declaration>(
 
 /// Whether the log has the hash of this entry or of a later one.
 pub(super) fn is_hashed(log: &Stream, sequence: Sequence) -> Result<bool, Failure> {
-    let covers =
-        |_, entry: Entry<'_>| matches!(entry, Entry::Hashes(it) if hashes::end_of(it.bytes) > sequence);
-    Ok(log.find(sequence, covers)?.is_some())
+    Ok(log
+        .find(
+            sequence,
+            |_, entry: Entry<'_>| matches!(entry, Entry::Hashes(it) if hashes::end_of(it.bytes) > sequence),
+        )?
+        .is_some())
 }
 
 /// Returns how far this server has answered, unless the log has become shorter than that.

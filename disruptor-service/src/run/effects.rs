@@ -43,8 +43,7 @@ impl<'a, R> EffectWatchdog<'a, R> {
         let has_work = effects.iter().any(|effect| effect.position() < self.gate.processed());
         // Positions only grow, so their sum changes whenever an effect moves.
         let sum: Sequence = effects.iter().map(EffectPort::position).sum();
-        let has_moved = self.position_sum.get() != Some(sum);
-        self.position_sum.set(Some(sum));
+        let has_moved = self.position_sum.replace(Some(sum)) != Some(sum);
         if has_moved || !has_work {
             self.stalled_since.set(Instant::now());
         }
@@ -56,8 +55,7 @@ impl<'a, R> EffectWatchdog<'a, R> {
 /// block retention forever.
 pub(super) fn remove_unused_positions(log: &Stream, manifest: &Manifest) -> Result<(), Failure> {
     for (name, _) in log.effect_positions()? {
-        let has_effect = manifest.effects().any(|effect| position_name(&effect.id) == name);
-        if !has_effect {
+        if !manifest.effects().any(|effect| position_name(&effect.id) == name) {
             log.remove_consumer(&name).map_err(Failure::storage)?;
         }
     }
@@ -72,8 +70,7 @@ pub(super) fn save_list(log: &Stream, manifest: &Manifest) -> Result<bool, Failu
         ids.push_str(&effect.id);
         ids.push('\n');
     }
-    let is_saved = matches!(log.note(NOTE), Ok(Some(saved)) if saved == ids.as_bytes());
-    if is_saved {
+    if matches!(log.note(NOTE), Ok(Some(saved)) if saved == ids.as_bytes()) {
         return Ok(false);
     }
     log.save_note(NOTE, ids.as_bytes()).map_err(Failure::storage)?;
@@ -104,8 +101,7 @@ pub(super) fn recheck_unknown_to_leader(
     manifest: &Manifest,
     known_version: &mut Option<u64>,
 ) {
-    let is_any_skipping = ports.effects.iter().any(|port| port.is_unknown_to_leader.get());
-    if !is_any_skipping {
+    if !ports.effects.iter().any(|port| port.is_unknown_to_leader.get()) {
         return;
     }
     let list_version = Some(log.note_version(NOTE));
@@ -124,19 +120,11 @@ pub(super) fn open<D: Declaration>(log: &Stream, manifest: &Manifest) -> Result<
         // - A new effect starts at the log's end, because it must not run for old calls.
         // - Any other effect has lost its position. It starts at 0, and so runs again for every call that
         //   recovery replays after the snapshot.
-        let start_if_missing = if is_new_effect(log, id) { log.next_sequence() } else { 0 };
+        // If the list can't be read, the effect may be an old one, which must miss no call.
+        let is_new = log.listed_effects().is_ok_and(|listed| listed.is_none_or(|ids| !ids.contains(id)));
+        let start_if_missing = if is_new { log.next_sequence() } else { 0 };
         let position = log.position(&position_name(id), start_if_missing).map_err(Failure::storage)?;
         ports.push(EffectPort::new(stage, Some(position)));
     }
     Ok(ports)
-}
-
-/// Whether the leader's list of effects lacks this id, or doesn't exist yet.
-fn is_new_effect(log: &Stream, id: &str) -> bool {
-    match log.listed_effects() {
-        Ok(Some(listed)) => !listed.iter().any(|listed_id| listed_id == id),
-        Ok(None) => true,
-        // If the list can't be read, the effect counts as known, so that it misses no call.
-        Err(_) => false,
-    }
 }

@@ -55,11 +55,6 @@ impl Attempt {
         let have_inputs_changed = || BuildCheckInputs::now(shared, streams) != self.build_check_inputs;
         did_not_fit && was_standby && have_inputs_changed()
     }
-
-    /// Whether the stored decisions, such as skips, have changed since this attempt began.
-    fn has_new_decision(&self, streams: &Streams) -> bool {
-        Decisions::load(&streams.log) != self.decisions
-    }
 }
 
 /// The inputs of the check whether this build may run on the stored data. If they change, so may its result.
@@ -96,7 +91,7 @@ pub(super) fn wait<D: Declaration>(
     let may_retry = may_pass_by_itself(shared, &failure);
     let refusable_call = refusable_call(shared, streams, &failure);
     let mut checked_end = None;
-    let retry_at = if may_retry { Some(Instant::now() + backoff.next_delay()) } else { None };
+    let retry_at = may_retry.then(|| Instant::now() + backoff.next_delay());
     let is_retry_due = || retry_at.is_some_and(|at| Instant::now() >= at);
     let reason = failure.reason.clone();
     loop {
@@ -108,7 +103,11 @@ pub(super) fn wait<D: Declaration>(
         // Another build may lead, and answer the call later.
         let end = Some(streams.log.committed());
         if !failure.is_answered && std::mem::replace(&mut checked_end, end) != end {
-            failure.is_answered = may_be_answered(shared, streams, &failure);
+            // An answered input can't be skipped, because its caller may rely on the reply.
+            let input = failure.sequence.filter(|_| failure.kind == FailureKind::Input);
+            failure.is_answered = input.is_some_and(|sequence| {
+                matches!(checks::skip_obstacle(shared, streams, sequence), Ok(Some(_)))
+            });
         }
         // The operator may allow a skip and then ask for a restart. `decide_or_report` records the skip. So
         // read the restart command first, or the restart could happen without the skip.
@@ -143,14 +142,22 @@ fn decide_or_report<D: Declaration>(
     // If the service is stopping, the decision may not be replicated. The next leader might then apply the
     // failed call, so the client must not be told that its call was refused.
     let is_stopping = shared.is_stopping();
-    if decided.is_ok() && !is_stopping && attempt.has_new_decision(streams) {
-        interrupt_after_decision(shared, failure, call_to_refuse);
+    if decided.is_ok() && !is_stopping && Decisions::load(&streams.log) != attempt.decisions {
+        // A call that the service has skipped by itself certainly had no effect, and the gate can tell
+        // its caller so. For the others, that stays open.
+        match call_to_refuse {
+            Some(sequence) => {
+                let reason = format!("call {sequence} was refused: {}", failure.reason);
+                shared.gate.interrupt(&reason, call_to_refuse);
+            }
+            None => shared.gate.interrupt_callers(failure),
+        }
         return Some(Next::Run);
     }
-    match decided {
-        Ok(()) => report(shared, failure),
-        Err(error) => report(shared, &error),
-    }
+    shared.update(|current| {
+        current.status.phase = Phase::Failed;
+        current.status.failure = Some(decided.err().unwrap_or_else(|| failure.clone()));
+    });
     // Fail the calls in flight only now, so that the status already shows the failure when their callers
     // check it.
     shared.gate.interrupt_callers(failure);
@@ -206,24 +213,6 @@ fn may_pass_by_itself<D: Declaration>(shared: &Shared<D>, failure: &Failure) -> 
     lacks_snapshot && !shared.signals.leads.get()
 }
 
-/// Fails the calls in flight with `Interrupted`, which leaves open whether they were applied.
-///
-/// `refused_call` is the call that the service has decided to skip by itself, if any. That call certainly had
-/// no effect, and the gate can tell its caller so.
-fn interrupt_after_decision<D: Declaration>(
-    shared: &Shared<D>,
-    failure: &Failure,
-    refused_call: Option<Sequence>,
-) {
-    match refused_call {
-        Some(sequence) => {
-            let reason = format!("call {sequence} was refused: {}", failure.reason);
-            shared.gate.interrupt(&reason, refused_call);
-        }
-        None => shared.gate.interrupt_callers(failure),
-    }
-}
-
 /// Returns the failed call if it is a client's call whose output can't be stored, and the stored data shows
 /// no earlier handling of it.
 fn refusable_call<D: Declaration>(
@@ -246,19 +235,6 @@ fn would_last_leader_fail<D: Declaration>(shared: &Shared<D>, streams: &Streams)
             && builds.max_events == Some(streams.max_events())
     };
     !streams.log.has_quorum() || Builds::load(&streams.log).is_ok_and(is_alike)
-}
-
-/// An answered input can't be skipped, because its caller may rely on the reply.
-fn may_be_answered<D: Declaration>(shared: &Shared<D>, streams: &Streams, failure: &Failure) -> bool {
-    let input = failure.sequence.filter(|_| failure.kind == FailureKind::Input);
-    input.is_some_and(|sequence| matches!(checks::skip_obstacle(shared, streams, sequence), Ok(Some(_))))
-}
-
-fn report<D: Declaration>(shared: &Shared<D>, failure: &Failure) {
-    shared.update(|current| {
-        current.status.phase = Phase::Failed;
-        current.status.failure = Some(failure.clone());
-    });
 }
 
 /// Returns true if the operator has asked to accept or to skip this failure, which is at `sequence`.
@@ -286,8 +262,12 @@ fn record_decision_if_allowed<D: Declaration>(
         return Ok(());
     };
     let mut decisions = Decisions::load(&streams.log)?;
-    if failure.kind == FailureKind::Input {
-        check_skippable(shared, streams, failure, sequence)?;
+    if failure.kind == FailureKind::Input
+        && let Some(obstacle) = checks::skip_obstacle(shared, streams, sequence)?
+    {
+        let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
+        // The kind `Settings` keeps the failure from being reported as skippable.
+        return Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() });
     }
     let planned_manifest = lock(&shared.current).manifest.clone();
     let log_end = streams.log.next_sequence();
@@ -296,9 +276,12 @@ fn record_decision_if_allowed<D: Declaration>(
         prevent_replays(shared, &streams.log, &mut decisions, sequence, &failure.reason)?;
     }
     decisions.save(&streams.log)?;
-    use_up_permission(shared, sequence);
-    let is_replicated = shared.wait_for_note_replication(&streams.log);
-    if is_replicated {
+    // Each permission is used only once, even if the service fails again at the same sequence.
+    shared.command(|commands| {
+        commands.skips.retain(|allowed| *allowed != sequence);
+        commands.accepted_divergences.retain(|allowed| *allowed != sequence);
+    });
+    if shared.wait_for_note_replication(&streams.log) {
         // Tell the operator's command that the decision is replicated. Each run starts with a recovery, so
         // the count `recoveries` identifies the failed run.
         shared.update(|current| current.last_recovery_with_replicated_decision = current.status.recoveries);
@@ -313,37 +296,12 @@ fn sequence_to_decide<D: Declaration>(
     failure: &Failure,
     may_skip_without_operator: bool,
 ) -> Option<Sequence> {
-    let needs_operator = !may_skip_without_operator;
-    if shared.is_stopping() && needs_operator {
+    if shared.is_stopping() && !may_skip_without_operator {
         return None;
     }
     let sequence = failure.sequence?;
     if !shared.signals.leads.get() {
         return None;
     }
-    let is_allowed = is_allowed_by_operator(shared, failure, sequence) || may_skip_without_operator;
-    if is_allowed { Some(sequence) } else { None }
-}
-
-/// Fails if the input at `sequence` must not be skipped, because an effect has acted on it, or an earlier run
-/// has answered it.
-fn check_skippable<D: Declaration>(
-    shared: &Shared<D>,
-    streams: &Streams,
-    failure: &Failure,
-    sequence: Sequence,
-) -> Result<(), Failure> {
-    let Some(obstacle) = checks::skip_obstacle(shared, streams, sequence)? else { return Ok(()) };
-    let reason = format!("{}, and it can't be skipped, because {obstacle}", failure.reason);
-    // The kind `Settings` keeps the failure from being reported as skippable.
-    Err(Failure { kind: FailureKind::Settings, reason, ..failure.clone() })
-}
-
-/// Removes the operator's permission for `sequence`. Each permission is used only once, even if the service
-/// fails again at the same sequence.
-fn use_up_permission<D: Declaration>(shared: &Shared<D>, sequence: Sequence) {
-    shared.command(|commands| {
-        commands.skips.retain(|allowed| *allowed != sequence);
-        commands.accepted_divergences.retain(|allowed| *allowed != sequence);
-    });
+    (is_allowed_by_operator(shared, failure, sequence) || may_skip_without_operator).then_some(sequence)
 }

@@ -47,12 +47,6 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Until the service has replied once, its replies might be large.
 const UNKNOWN_REPLY_BYTES: usize = 256 << 10;
 
-enum SnapshotCause {
-    /// An `Entry::Snapshot`.
-    LogEntry,
-    Unlogged,
-}
-
 /// The feeder of one run. It has no handle that keeps the log open, because a handler that never returns
 /// would keep its thread, and so that handle.
 pub(super) struct Feeder<D: Declaration> {
@@ -140,8 +134,7 @@ impl Replicate {
     /// is `None` if this build can't decode it.
     #[inline]
     fn must_begin_batch(&self, sequence: Sequence, entry: Option<Entry<'_>>) -> bool {
-        let is_committed = sequence < self.committed;
-        if is_committed {
+        if sequence < self.committed {
             // The feeder must wait until the stages have handled the entries before a tentative call, and it
             // can wait only between batches.
             return entry.is_some_and(|entry| entry.tentative_timer().is_some());
@@ -152,8 +145,7 @@ impl Replicate {
         }
         // The ring already has uncommitted entries. Only a client's call may join them, so any other entry
         // must wait for a later batch.
-        let is_from_client = entry.is_some_and(|entry| entry.is_from_client());
-        !is_from_client
+        !entry.is_some_and(|entry| entry.is_from_client())
     }
 
     /// Lets the stage `replicate` pass on the slots whose entries are below `committed`, and runs `guests`,
@@ -207,8 +199,7 @@ impl<D: Declaration> Feeder<D> {
             if lock(&self.handle.requests).stop {
                 return;
             }
-            let is_log_open = self.wait_for_log(|(committed, _)| committed > first_held_back);
-            if !is_log_open {
+            if !self.wait_for_log(|(committed, _)| committed > first_held_back) {
                 return;
             }
         }
@@ -347,8 +338,7 @@ impl<D: Declaration> Feeder<D> {
             return Ok(0);
         }
         // This is negative if the feeder has run ahead of the commit. No committed entry waits then.
-        let entries_to_commit_point = committed - self.next_unpublished();
-        Ok(usize::try_from(entries_to_commit_point).unwrap_or(0))
+        Ok(usize::try_from(committed - self.next_unpublished()).unwrap_or(0))
     }
 
     /// Returns how many entries may enter the ring now. The log is committed below the sequence `committed`,
@@ -370,8 +360,7 @@ impl<D: Declaration> Feeder<D> {
         }
         // The peeked entry may have arrived after the caller read `synced`, so count at least that entry.
         let synced_entries = (synced - self.next_unpublished()).max(1) as usize;
-        let free_slots = self.replicate.room(half_ring);
-        Ok(synced_entries.min(free_slots))
+        Ok(synced_entries.min(self.replicate.room(half_ring)))
     }
 
     /// Waits for a commit beyond `committed`, for a request, or for a synced entry that might enter the ring
@@ -396,14 +385,21 @@ impl<D: Declaration> Feeder<D> {
         waiting: usize,
         half_ring: usize,
     ) -> Result<bool, RunError> {
-        let turn = self.pace.next_turn(self.role(), Instant::now);
+        let ports = &self.handle.ports;
+        let role = if ports.is_live.get() {
+            Role::Live { has_effects: !ports.effects.is_empty() }
+        } else if ports.signals.leads.get() {
+            Role::Replaying
+        } else {
+            Role::Standby
+        };
+        let turn = self.pace.next_turn(role, Instant::now);
         // Uncommitted entries may occupy up to half of the ring, and only this thread can release their
         // slots. A larger batch than the other half could wait for those slots forever.
         let batch_limit = turn.max_entries.min(half_ring).min(self.affordable_entries()?);
         let is_open = self.publish_batch(feed, waiting.min(batch_limit))?;
-        let has_more_waiting = waiting > turn.max_entries;
         // A standby yields between batches, so that it doesn't delay the threads that replicate.
-        if is_open && turn.yields && has_more_waiting {
+        if is_open && turn.yields && waiting > turn.max_entries {
             thread::yield_now();
         }
         Ok(is_open)
@@ -435,17 +431,6 @@ impl<D: Declaration> Feeder<D> {
         self.batch_memory.room > 0
     }
 
-    fn role(&self) -> Role {
-        let ports = &self.handle.ports;
-        if ports.is_live.get() {
-            Role::Live { has_effects: !ports.effects.is_empty() }
-        } else if ports.signals.leads.get() {
-            Role::Replaying
-        } else {
-            Role::Standby
-        }
-    }
-
     /// Returns true if the consumer's current entry may run ahead: enter the ring before it is committed.
     fn may_run_ahead(&self) -> Result<bool, Failure> {
         // A new leader may still replace an uncommitted entry, so a recovery must not blame a crash on one.
@@ -462,10 +447,14 @@ impl<D: Declaration> Feeder<D> {
     fn publish_marker(&mut self, feed: &mut dyn Feed<D::Event>, requests: Requests) -> bool {
         assert!(self.replicate.uncommitted_slots.is_empty(), "a marker follows only committed entries");
         // The marker gets its sequence from the sequencer, so bring the sequencer up to date first.
-        self.pass_skipped_events();
+        // The consumer skips timer events that someone has published directly to the log, so the
+        // sequencer never sees them.
+        let passed_end = self.next_unpublished().min(self.replicate.committed);
+        let cursor = &mut self.sequencer.cursor;
+        cursor.next = cursor.next.max(passed_end);
         let mut header = self.sequencer.marker();
         if requests.unlogged_snapshot {
-            self.begin_snapshot(&mut header, SnapshotCause::Unlogged);
+            self.begin_snapshot(&mut header, false);
         }
         if let Some(due) = requests.due_calls {
             header.timer = due;
@@ -482,14 +471,6 @@ impl<D: Declaration> Feeder<D> {
         is_open
     }
 
-    /// Moves the sequencer's cursor past the committed events that the consumer has skipped. The consumer
-    /// skips timer events that someone has published directly to the log, so the sequencer never sees them.
-    fn pass_skipped_events(&mut self) {
-        let passed_end = self.next_unpublished().min(self.replicate.committed);
-        let cursor = &mut self.sequencer.cursor;
-        cursor.next = cursor.next.max(passed_end);
-    }
-
     /// Publishes a batch of at most `wanted` entries that begins with the consumer's current entry. Returns
     /// false if the run is ending.
     fn publish_batch(&mut self, feed: &mut dyn Feed<D::Event>, wanted: usize) -> Result<bool, RunError> {
@@ -504,8 +485,7 @@ impl<D: Declaration> Feeder<D> {
             // sooner. To find out, wait until the stages have handled those calls.
             if is_tentative {
                 let earlier_entries_end = self.sequencer.cursor.next;
-                let are_handled = self.wait_for_collector(|| self.processed() >= earlier_entries_end);
-                if !are_handled {
+                if !self.wait_for_collector(|| self.processed() >= earlier_entries_end) {
                     return Ok(false);
                 }
             }
@@ -750,15 +730,13 @@ impl<D: Declaration> Feeder<D> {
     /// Fails if `hash`, the hash of a leader's snapshot, differs from the hash of this run's own snapshot.
     /// `sequence` is that of the log's entry that carries `hash`.
     fn verify_snapshot_hash(&self, sequence: Sequence, hash: SnapshotHash) -> Result<(), Failure> {
-        let is_divergence_accepted = sequence < self.accepted_below;
-        if is_divergence_accepted {
+        if sequence < self.accepted_below {
             return Ok(());
         }
         // Up to `compared_after`, the hashes may rightly differ. For example, the leader's snapshot may cover
         // other stages or workers than this run has.
         let compared_after = lock(&self.handle.watch).snapshots_compared_after();
-        let snapshot_end = hash.next;
-        if snapshot_end <= compared_after {
+        if hash.next <= compared_after {
             return Ok(());
         }
         lock(&self.snapshot_hashes).compare_and_remember(hash)
@@ -772,18 +750,17 @@ impl<D: Declaration> Feeder<D> {
             // A leader that replays its log ignores the old requests in it. A standby doesn't ignore them.
             return;
         }
-        self.begin_snapshot(header, SnapshotCause::LogEntry);
+        self.begin_snapshot(header, true);
     }
 
     /// Starts a snapshot after the entry that was read last, unless the previous snapshot is still in
     /// progress.
-    fn begin_snapshot(&self, header: &mut Header, cause: SnapshotCause) {
+    fn begin_snapshot(&self, header: &mut Header, is_logged: bool) {
         let ports = &self.handle.ports;
-        let was_snapshotting = ports.is_snapshotting.set(true);
-        if was_snapshotting {
+        if ports.is_snapshotting.set(true) {
             return;
         }
-        let is_logged = matches!(cause, SnapshotCause::LogEntry);
+
         // An unlogged snapshot always clones, because the service accepts no calls at that time anyway.
         let uses_replay = is_logged && self.prefers_replay_to_clone();
         ports.is_snapshot_by_replay.set(uses_replay);

@@ -70,7 +70,14 @@ fn accept_processes<D: Declaration>(
         }
         if !has_warned && Instant::now() >= warn_at {
             has_warned = true;
-            warn_of_missing_stages::<D>(&names, directory);
+            // Don't panic if stderr is closed.
+            let _ = writeln!(
+                io::stderr(),
+                "the service `{}` is waiting for a process that runs `{}`: start a program that calls \
+         `run_stages({directory:?})`",
+                D::NAME,
+                names.join("`, `"),
+            );
         }
         // Wait only briefly, in order to notice a stop.
         let accepted =
@@ -98,17 +105,6 @@ pub(super) fn remove_ring(config: &Config) {
             ring.unlink();
         }
     }
-}
-
-fn warn_of_missing_stages<D: Declaration>(stages: &[&str], directory: &Path) {
-    // Don't panic if stderr is closed.
-    let _ = writeln!(
-        io::stderr(),
-        "the service `{}` is waiting for a process that runs `{}`: start a program that calls \
-         `run_stages({directory:?})`",
-        D::NAME,
-        stages.join("`, `"),
-    );
 }
 
 /// Reads the greeting of a process that has connected, and moves every stage that the process can run from

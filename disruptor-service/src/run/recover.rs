@@ -13,7 +13,7 @@
 //! that the supervisor ends the run in the usual way.
 
 use std::mem::needs_drop;
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -87,7 +87,7 @@ pub(super) fn start<D: Declaration>(
     outputs_hold.yield_to_retention();
     let holds = Holds { log: store.hold(), outputs: outputs_hold.clone() };
     let (recovery, loaded) = Recovery::plan(shared, streams, decisions)?;
-    let tail = recovery.read_outputs_to_compare()?;
+    let tail = outputs::read_tail(outputs, recovery.cursor.next.max(recovery.decisions.accepted_below))?;
     recovery.report(loaded.status);
 
     let (part_sender, part_receiver) = channel();
@@ -108,18 +108,16 @@ pub(super) fn start<D: Declaration>(
     let feeder = recovery.feeder(&writer, consumer, sequencer, replicate, large_slots, &wiring.placement);
     let threads = Threads {
         stop_stages,
-        snapshots: spawn_snapshots(writer, part_receiver),
+        snapshots: spawn::<D>("snapshots", &handle.ports, move || writer.run(&part_receiver)),
         feeder: spawn_feeder(feeder, feed, feeder_sender, &wiring.placement),
     };
-    spawn_queries::<D>(&handle.ports);
+    if !handle.ports.workers.is_empty() {
+        let ports = Arc::clone(&handle.ports);
+        spawn::<D>("queries", &handle.ports, move || ports.serve_queries());
+    }
 
     shared.update(|current| current.run = Some(Arc::clone(&handle)));
     Ok(Run::new(Arc::clone(shared), log.clone(), handle, threads, holds, recovery.preconditions))
-}
-
-/// Returns the samples of the newest stored snapshot, if there is one.
-fn newest_samples(found: &Survey) -> Vec<Sample> {
-    found.snapshots.first().map_or_else(Vec::new, |newest| newest.snapshot.samples.clone())
 }
 
 /// Returns the sequence below which the log's entries were certainly handled, as the newest snapshot or the
@@ -146,33 +144,20 @@ struct Loaded<R> {
 }
 
 impl<R> Loaded<R> {
-    /// Returns what a run starts with if it has no snapshot, and so begins at the start of the log.
-    fn empty() -> Self {
-        // `Clients` takes the sequence of the latest call that it may have forgotten. -1 means none.
-        let clients_forgotten_up_to = -1;
-        Self {
-            status: None,
-            hash: None,
-            states: Vec::new(),
-            replies: Replies::default(),
-            clients: Clients::new(clients_forgotten_up_to),
-            inherited: Identity::default(),
-            sessions: Sessions::default(),
-            channels: SavedChannels::default(),
-        }
-    }
-
     /// Takes a snapshot apart. `bytes` is its stored size.
-    fn of<D: Declaration<Reply = R>>(snapshot: Snapshot, bytes: usize) -> Result<Self, Failure> {
+    fn of<D: Declaration<Reply = R>>(
+        snapshot: Snapshot,
+        stored_bytes: Option<usize>,
+    ) -> Result<Self, Failure> {
         let next = snapshot.cursor.next;
         Ok(Self {
-            status: Some(SnapshotStatus {
+            status: stored_bytes.map(|bytes| SnapshotStatus {
                 next,
                 time: time(snapshot.cursor.time),
                 bytes,
                 pause: Duration::ZERO,
             }),
-            hash: Some(snapshot.hash()),
+            hash: stored_bytes.map(|_| snapshot.hash()),
             sessions: snapshot.sessions()?,
             // An older build's snapshot has no table of clients. Then use an empty table, which knows that it
             // may have forgotten calls up to `next - 1`. A retry of such a call gets an unknown outcome, and
@@ -231,7 +216,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         let stored_manifest = found.manifest.clone();
         let snapshot_problem = found.problem.clone();
         let log_end = found.log.end;
-        let samples = newest_samples(&found);
+        let samples = found.snapshots.first().map_or_default(|newest| newest.snapshot.samples.clone());
         let handled_below = handled_end(&found, written);
         let Plan { manifest, snapshot, snapshot_bytes, resharded, needs_snapshot } =
             judge(D::STAGES, &shared.config, Survey { is_standby: !leads, ..found })?;
@@ -245,21 +230,17 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             _ => None,
         };
 
-        let (cursor, produced) = match &snapshot {
-            Some(snapshot) => (snapshot.cursor, snapshot.produced),
-            None => (Cursor::START, Produced::NONE),
-        };
+        let is_stored = snapshot.is_some();
+        let snapshot = snapshot.map_or_else(Snapshot::empty, Arc::unwrap_or_clone);
+        let Snapshot { cursor, produced, .. } = snapshot;
         assert!(cursor.next <= log_end, "the judge chooses only a snapshot that the log reaches");
-        let loaded = match snapshot {
-            Some(snapshot) => Loaded::of::<D>(Arc::unwrap_or_clone(snapshot), snapshot_bytes)?,
-            None => Loaded::empty(),
-        };
+        let loaded = Loaded::of::<D>(snapshot, is_stored.then_some(snapshot_bytes))?;
 
         let preconditions =
             Preconditions { handled_below, needs_snapshot, has_resharded: !resharded.is_empty() };
         // A change such as a new stage takes effect at the end of the log, and only a leader knows that end.
         // If the end has moved by the time the run goes live, the change must be planned again.
-        let planned_for_log_end = if leads { Some(log_end) } else { None };
+        let planned_for_log_end = leads.then_some(log_end);
         let recovery = Self {
             shared,
             log,
@@ -280,14 +261,6 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             preconditions,
         };
         Ok((recovery, loaded))
-    }
-
-    /// Reads the newest stored outputs, with which the replay compares its own.
-    fn read_outputs_to_compare(&self) -> Result<Tail, Failure> {
-        // The replay begins at `cursor.next`. Below `accepted_below`, an operator has accepted a divergence,
-        // so the outputs there may differ.
-        let first_compared = self.cursor.next.max(self.decisions.accepted_below);
-        outputs::read_tail(self.outputs, first_compared)
     }
 
     /// Tells the rest of the service what this recovery starts from: its range of the log, its snapshot, its
@@ -313,19 +286,15 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             status.skips.clone_from(&self.decisions.skips);
             // A stored skip has the id of its stage, and the status shows the name.
             for stage in status.skips.iter_mut().filter_map(|skip| skip.stage.as_mut()) {
-                self.replace_id_with_name(stage);
+                if let Some(listed) = self.manifest.stages.iter().find(|listed| listed.id == *stage) {
+                    stage.clone_from(&listed.name);
+                }
             }
             current.manifest = Some(self.manifest.clone());
             // A stored output normally proves that all earlier inputs were handled. That doesn't hold for a
             // skipped input, so remember those.
             current.ever_skipped.extend(self.decisions.skipped_inputs());
         });
-    }
-
-    fn replace_id_with_name(&self, id: &mut String) {
-        if let Some(stage) = self.manifest.stages.iter().find(|stage| stage.id == *id) {
-            id.clone_from(&stage.name);
-        }
     }
 
     /// `states` are the loaded states of the stages, and `parts` leads to the thread that writes snapshots.
@@ -343,22 +312,16 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         };
         let ports = Arc::new(Ports::new::<D>(effects, sessions, Arc::clone(&self.shared.signals), parts));
         ports.has_side_run.set(has_side_run);
-        self.estimate_clone_cost(&ports, states);
-        ports.strict_from.set(self.manifest.strict_from);
-        ports.version.set(self.cursor.version.into());
-        ports.output_count.set(self.produced.count as i64);
-        Ok(ports)
-    }
-
-    /// Sets the first estimate of what it costs to clone the states for a snapshot, from the size of the
-    /// loaded `states`.
-    fn estimate_clone_cost(&self, ports: &Ports, states: &[Saved]) {
         let loaded_bytes = states.iter().map(|saved| saved.bytes.len()).sum();
         *lock(&ports.clone_cost) = CloneCost::of_loaded(loaded_bytes, ports.usage());
         // If cloning is too slow, a snapshot normally replays the log instead. This option forbids that.
         if self.shared.config.always_clones_states {
             lock(&ports.clone_cost).forbid_replays();
         }
+        ports.strict_from.set(self.manifest.strict_from);
+        ports.version.set(self.cursor.version.into());
+        ports.output_count.set(self.produced.count as i64);
+        Ok(ports)
     }
 
     /// Returns the collector's settings. `tail` has the stored outputs with which it compares the replayed
@@ -436,21 +399,17 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             feeder_interrupt: consumer.stopper(),
             requests: Mutex::default(),
             builds: Mutex::new(self.builds.clone()),
-            watch: Mutex::new(self.watch()),
+            watch: Mutex::new(Watch {
+                planned: self.manifest.clone(),
+                stored: self.stored_manifest.clone(),
+                manifest_version: self.manifest_version,
+                planned_for_log_end: self.planned_for_log_end,
+                skips: self.decisions.skips.clone(),
+                checked_decisions_version: None,
+                accepted_below: self.decisions.accepted_below,
+                first_entry: self.cursor.next,
+            }),
         })
-    }
-
-    fn watch(&self) -> Watch {
-        Watch {
-            planned: self.manifest.clone(),
-            stored: self.stored_manifest.clone(),
-            manifest_version: self.manifest_version,
-            planned_for_log_end: self.planned_for_log_end,
-            skips: self.decisions.skips.clone(),
-            checked_decisions_version: None,
-            accepted_below: self.decisions.accepted_below,
-            first_entry: self.cursor.next,
-        }
     }
 
     /// Creates the writer of the run's snapshots. `loaded_hash` is the hash of the loaded snapshot's states,
@@ -507,6 +466,7 @@ impl<'a, D: Declaration> Recovery<'a, D> {
         large_slots: Arc<LargeSlots>,
         placement: &Placement,
     ) -> Feeder<D> {
+        let of_effects = self.decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
         Feeder {
             shared: Arc::clone(self.shared),
             has_peeked_entry: false,
@@ -521,28 +481,18 @@ impl<'a, D: Declaration> Recovery<'a, D> {
             // this replica's hashes, and the feeder adds the leader's, which it reads from the log.
             snapshot_hashes: Arc::clone(&writer.snapshot_hashes),
             accepted_below: self.decisions.accepted_below,
-            checked_from: self.first_after_skips(),
-            calls_skipped_by_effects: self.calls_skipped_by_effects(),
+            checked_from: self
+                .decisions
+                .skips
+                .iter()
+                .map(|skip| skip.sequence + 1)
+                .fold(self.cursor.next, Sequence::max),
+            calls_skipped_by_effects: of_effects.map(|skip| skip.sequence).collect(),
             effect_origins: self.manifest.effects().map(|effect| origin_of(&effect.id)).collect(),
             effects_version: None,
             large_slots,
             batch_memory: BatchMemory::default(),
         }
-    }
-
-    /// Returns the first sequence of this run that comes after every skip.
-    fn first_after_skips(&self) -> Sequence {
-        let first = self.cursor.next;
-        let last_skipped = self.decisions.skips.iter().map(|skip| skip.sequence).max();
-        let Some(last_skipped) = last_skipped else { return first };
-        let after_skips = last_skipped + 1;
-        first.max(after_skips)
-    }
-
-    /// Returns the sequences of the calls that some effect skips.
-    fn calls_skipped_by_effects(&self) -> Vec<Sequence> {
-        let of_effects = self.decisions.skips.iter().filter(|skip| skip.kind == FailureKind::Effect);
-        of_effects.map(|skip| skip.sequence).collect()
     }
 }
 
@@ -551,11 +501,8 @@ fn launch<D: Declaration>(shared: &Arc<Shared<D>>, wiring: &mut Wiring<D>) -> Re
     #[cfg(all(feature = "processes", target_os = "linux"))]
     super::gather::gather(shared, wiring)?;
     // Creating the stages clones the user's handlers, which may panic.
-    let create_stages = || (lock(&shared.recipe).launch)(wiring);
-    match catch_panic(create_stages) {
-        Ok(launched) => launched,
-        Err(panic) => Err(Failure::storage(format!("creating the stages {panic}"))),
-    }
+    let launched = catch_panic(|| (lock(&shared.recipe).launch)(wiring));
+    launched.map_err(|panic| Failure::storage(format!("creating the stages {panic}")))?
 }
 
 /// Starts a thread of a run. If it can't, the run fails.
@@ -564,21 +511,8 @@ fn spawn<D: Declaration>(
     ports: &Ports,
     work: impl FnOnce() + Send + 'static,
 ) -> Option<JoinHandle<()>> {
-    match thread::Builder::new().name(format!("{}/{job}", D::NAME)).spawn(work) {
-        Ok(thread) => Some(thread),
-        Err(error) => {
-            ports.fail(Failure::no_thread(error));
-            None
-        }
-    }
-}
-
-fn spawn_snapshots<D: Declaration>(
-    writer: SnapshotWriter<D>,
-    parts: Receiver<Part>,
-) -> Option<JoinHandle<()>> {
-    let ports = Arc::clone(&writer.handle.ports);
-    spawn::<D>("snapshots", &ports, move || writer.run(&parts))
+    let spawned = thread::Builder::new().name(format!("{}/{job}", D::NAME)).spawn(work);
+    spawned.map_err(|error| ports.fail(Failure::no_thread(error))).ok()
 }
 
 /// Starts the feeder on a new thread, and returns that thread. With a `feeder_sender`, it sends the feeder to
@@ -608,14 +542,4 @@ fn run_feeder_on<D: Declaration>(core: Option<usize>, feeder: Feeder<D>, feed: B
         feeder.handle.ports.fail(Failure::storage(error));
     }
     feeder.run(feed, None);
-}
-
-/// Starts the thread that runs queries, if any stage has a state. Nobody joins it, because a query may never
-/// return.
-fn spawn_queries<D: Declaration>(ports: &Arc<Ports>) {
-    // `workers` lists only the workers of stateful stages.
-    if !ports.workers.is_empty() {
-        let thread_ports = Arc::clone(ports);
-        spawn::<D>("queries", ports, move || thread_ports.serve_queries());
-    }
 }

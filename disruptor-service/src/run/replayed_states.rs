@@ -9,7 +9,7 @@
 use std::thread;
 use std::time::Duration;
 
-use disruptor_engine::{Consumer, Start, Stream};
+use disruptor_engine::{Start, Stream};
 use disruptor_journal::Sequence;
 
 use super::shared::{RunHandle, Shared};
@@ -98,14 +98,14 @@ impl Replayer {
         // A replay runs all stages, so the guard names none.
         let no_stage = "";
         let guard = goal.shared.signals.guard(no_stage);
-        let guarded_replay = || match guard.run_snapshot_code(|| self.replay(goal)) {
-            Ok(replayed) => replayed,
-            // The replay has panicked, or `guard` has refused to run it because replays have crashed the
-            // process too often. The caller then clones the live states instead, so that a crash can be
-            // traced to one stage.
-            Err(reason) => Err(ReplayError::Failed(reason)),
-        };
-        run_on_large_stack(format!("{}/replay", D::NAME), guarded_replay)
+        // `guard` fails if the replay panics, or if replays have crashed the process too often. The caller
+        // then clones the live states instead, so that a crash can be traced to one stage.
+        let guarded_replay = || guard.run_snapshot_code(|| self.replay(goal)).map_err(ReplayError::Failed)?;
+        thread::scope(|scope| {
+            let builder = thread::Builder::new().name(format!("{}/replay", D::NAME)).stack_size(STACK_BYTES);
+            let running = builder.spawn_scoped(scope, guarded_replay).map_err(Failure::storage)?;
+            running.join().expect("the guard catches panics")
+        })
     }
 
     /// Loads earlier states into fresh stages, applies the log's entries from there up to `goal.next`, and
@@ -122,7 +122,17 @@ impl Replayer {
             goal.ensure_running()?;
             // Show progress, so that a caller that waits for the new snapshot doesn't time out.
             replayed_entries.set(replayed_entries.get() + 1);
-            apply_next_entry(&mut machine, &mut entries, &mut digest)?;
+            let missing =
+                || ReplayError::Failed(format!("the log lacks sequence {}", machine.next_sequence()));
+            // The live run has already handled this entry, so there is no need to wait for it.
+            let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?.ok_or_else(missing)?;
+            let entry = Entry::decode(&event).ok_or_else(missing)?;
+            let results = machine.apply(Stamp::of(&event), entry)?;
+            digest.add_entry(event.sequence, results.hash());
+            // The digest also covers this entry's changes to the scheduled calls.
+            for change in &machine.schedule_changes {
+                digest.add_schedule(event.sequence, change);
+            }
         }
         assert_eq!(machine.next_sequence(), goal.next, "a snapshot follows its own entry");
 
@@ -179,36 +189,6 @@ impl Replayer {
         }
         Err(ReplayError::Failed("no stored snapshot has states that this server has had".to_owned()))
     }
-}
-
-/// Runs `replay`, which must not panic, on a new thread with a stack of `STACK_BYTES`, and waits for it.
-fn run_on_large_stack<T: Send>(
-    thread_name: String,
-    replay: impl FnOnce() -> Result<T, ReplayError> + Send,
-) -> Result<T, ReplayError> {
-    thread::scope(|scope| {
-        let builder = thread::Builder::new().name(thread_name).stack_size(STACK_BYTES);
-        let running = builder.spawn_scoped(scope, replay).map_err(Failure::storage)?;
-        running.join().expect("the guard catches panics")
-    })
-}
-
-fn apply_next_entry<D: Declaration>(
-    machine: &mut Machine<D>,
-    entries: &mut Consumer,
-    digest: &mut Digest,
-) -> Result<(), ReplayError> {
-    let missing = || ReplayError::Failed(format!("the log lacks sequence {}", machine.next_sequence()));
-    // The live run has already handled this entry, so there is no need to wait for it.
-    let event = entries.next_within(Duration::ZERO).map_err(Failure::storage)?.ok_or_else(missing)?;
-    let entry = Entry::decode(&event).ok_or_else(missing)?;
-    let results = machine.apply(Stamp::of(&event), entry)?;
-    digest.add_entry(event.sequence, results.hash());
-    // The digest also covers this entry's changes to the scheduled calls.
-    for change in &machine.schedule_changes {
-        digest.add_schedule(event.sequence, change);
-    }
-    Ok(())
 }
 
 /// Returns the stored snapshot that ends at `next` and has this hash, if there is one.

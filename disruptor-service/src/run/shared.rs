@@ -237,7 +237,13 @@ impl<D: Declaration> Shared<D> {
         status.warnings.extend(self.gate.clock_warning());
         status.handlers = handler_statuses::<D>(ports, &status.handlers);
         let stalls = lock(&run.stalls);
-        status.effects = effect_statuses::<D>(ports, &stalls);
+        let effects = ports.effects.iter().zip(&*stalls).map(|(port, stall)| {
+            let stalled = stall
+                .filter(|stall| stall.next == port.position())
+                .map_or_default(|stall| stall.since.elapsed());
+            EffectStatus { stage: D::STAGES[port.stage].name, next: port.position(), stalled }
+        });
+        status.effects = effects.collect();
         status.channels = ports.channels.status(self.config.max_backlog);
         status
     }
@@ -309,7 +315,7 @@ impl<D: Declaration> Shared<D> {
     /// Waits until `holds` returns true, or until the deadline. `holds` runs again whenever the status or the
     /// processed sequence changes.
     pub(crate) fn wait_until(&self, deadline: Instant, holds: impl Fn() -> bool) {
-        self.wait(Some(deadline), || if holds() { Some(()) } else { None });
+        self.wait(Some(deadline), || holds().then_some(()));
     }
 
     /// Waits until `check` returns a value, or until the deadline. `check` runs again whenever the status or
@@ -345,17 +351,4 @@ fn handler_statuses<D: Declaration>(ports: &Ports, earlier: &[HandlerStatus]) ->
         }
     }
     handlers
-}
-
-/// Returns each effect's position, `next`, and how long the effect has been stuck there with work to do. A
-/// recorded stall may be out of date, so it counts only if the effect is still at `stall.next`.
-fn effect_statuses<D: Declaration>(ports: &Ports, stalls: &[Option<Stall>]) -> Vec<EffectStatus> {
-    let effects = ports.effects.iter().zip(stalls).map(|(port, stall)| {
-        let stalled = match stall {
-            Some(stall) if stall.next == port.position() => stall.since.elapsed(),
-            _ => Duration::ZERO,
-        };
-        EffectStatus { stage: D::STAGES[port.stage].name, next: port.position(), stalled }
-    });
-    effects.collect()
 }

@@ -12,7 +12,7 @@ use std::sync::mpsc::Receiver;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{Receipt, Stream};
+use disruptor_engine::Stream;
 use disruptor_journal::Sequence;
 
 use super::replayed_states::{Baseline, ReplayError, ReplayGoal, Replayer};
@@ -22,7 +22,7 @@ use crate::base::failure::Failure;
 use crate::base::identity::Identity;
 use crate::base::status::{SnapshotStatus, Warning};
 use crate::base::sync::{lock, time};
-use crate::channels::{Inboxes, Outboxes, SavedChannels};
+use crate::channels::{Inboxes, SavedChannels};
 use crate::recovery::{recent_inputs, sample};
 use crate::ring::effect_port::EffectPort;
 use crate::ring::parts::{FrozenState, Part};
@@ -32,7 +32,6 @@ use crate::stored::entry::{Entry, SnapshotHash};
 use crate::stored::hashes::{Digest, SnapshotHashes};
 use crate::stored::manifest::Manifest;
 use crate::stored::outputs::{self, Produced};
-use crate::stored::replies::Replies;
 
 /// If a replay takes longer than its calls took to arrive, the next replay has more calls, and takes longer
 /// still. Once such a replay also exceeds this time, a snapshot by clone follows.
@@ -78,61 +77,6 @@ struct Collected {
     digest: Digest,
 }
 
-/// The parts of a snapshot, as the stages have sent them.
-struct Received {
-    states: Vec<FrozenState>,
-    /// An effect that was in the middle of a batch.
-    unfinished_effect: Option<usize>,
-    replies: Replies,
-    encoded_clients: Result<Vec<u8>, String>,
-    encoded_sessions: Vec<u8>,
-    outboxes: Outboxes,
-    produced: Produced,
-    /// The receipt of the last output before the snapshot.
-    receipt: Option<Receipt>,
-    digest: Digest,
-}
-
-impl Received {
-    fn empty() -> Self {
-        Self {
-            states: Vec::new(),
-            unfinished_effect: None,
-            replies: Replies::default(),
-            encoded_clients: Ok(Vec::new()),
-            encoded_sessions: Vec::new(),
-            outboxes: Outboxes::new(),
-            produced: Produced::NONE,
-            receipt: None,
-            digest: Digest::default(),
-        }
-    }
-
-    /// Adds one stage's part of the snapshot. Fails if the run has ended.
-    fn add(&mut self, part: Part) -> Result<(), Unsaved> {
-        match part {
-            Part::State(state) => self.states.push(state),
-            Part::Collector { replies, encode_clients, sessions, outboxes, produced, receipt, digest } => {
-                self.encoded_sessions = sessions.encode();
-                self.encoded_clients = encode_clients();
-                self.replies = replies;
-                self.outboxes = outboxes;
-                self.produced = produced;
-                self.receipt = receipt;
-                self.digest = digest;
-            }
-            Part::Effect { effect, has_unfinished_batch } => {
-                if has_unfinished_batch {
-                    self.unfinished_effect.get_or_insert(effect);
-                }
-            }
-            // No stage sends these. In the middle of a snapshot, they mean that the run has ended.
-            Part::Begin { .. } | Part::StopThread => return Err(Unsaved::RunEnded),
-        }
-        Ok(())
-    }
-}
-
 /// Why a snapshot isn't saved.
 enum Unsaved {
     RunEnded,
@@ -173,7 +117,15 @@ impl<D: Declaration> SnapshotWriter<D> {
                 Err(Unsaved::Failed(failure)) => Err(failure),
             };
             self.handle.ports.is_snapshotting.set(false);
-            self.show_outcome(saved);
+            self.shared.update(|current| match saved {
+                Ok(None) => {}
+                Ok(Some(snapshot)) => {
+                    current.status.snapshot = Some(snapshot);
+                    current.status.snapshot_problem = None;
+                    current.status.snapshots += 1;
+                }
+                Err(failure) => current.status.snapshot_problem = Some(failure.reason),
+            });
             // The supervisor may be waiting for this snapshot to end.
             self.handle.ports.signals.supervisor.wake();
         }
@@ -192,20 +144,6 @@ impl<D: Declaration> SnapshotWriter<D> {
         let saved = self.save_or_verify(snapshot, hash, pause, occasion);
         self.note_cost(Measurement { bytes, pause }, occasion);
         saved
-    }
-
-    /// Shows in the status the snapshot that was saved, or why saving it has failed. `Ok(None)` means that
-    /// there was nothing to save.
-    fn show_outcome(&self, saved: Result<Option<SnapshotStatus>, Failure>) {
-        self.shared.update(|current| match saved {
-            Ok(None) => {}
-            Ok(Some(snapshot)) => {
-                current.status.snapshot = Some(snapshot);
-                current.status.snapshot_problem = None;
-                current.status.snapshots += 1;
-            }
-            Err(failure) => current.status.snapshot_problem = Some(failure.reason),
-        });
     }
 
     /// Records what this snapshot has cost. The cost decides how the next snapshot gets the workers' states:
@@ -235,18 +173,6 @@ impl<D: Declaration> SnapshotWriter<D> {
         lock(&self.shared.commands).wants_snapshot = true;
     }
 
-    /// Waits for a part from each worker, from each effect, and from the collector.
-    fn receive(&self, parts: &Receiver<Part>) -> Result<Received, Unsaved> {
-        let ports = &self.handle.ports;
-        let senders = ports.workers.len() + ports.effects.len() + 1;
-        let mut received = Received::empty();
-        for _ in 0..senders {
-            let part = parts.recv().map_err(|_| Unsaved::RunEnded)?;
-            received.add(part)?;
-        }
-        Ok(received)
-    }
-
     /// Assembles a snapshot from every stage's part, once the effects and the outputs of all earlier calls
     /// are complete.
     ///
@@ -259,27 +185,48 @@ impl<D: Declaration> SnapshotWriter<D> {
         inherited: Identity,
         inboxes: Inboxes,
     ) -> Result<Collected, Unsaved> {
-        let received = self.receive(parts)?;
-        let pause = longest_pause(&received.states);
-        let encoded_states = self.encode_states(received.states, cursor.next, received.digest)?;
+        let ports = &self.handle.ports;
+        let mut states = Vec::new();
+        let mut unfinished_effect = None;
+        let mut collector = None;
+        // Each worker, each effect and the collector send one part, in any order.
+        for _ in 0..=ports.workers.len() + ports.effects.len() {
+            match parts.recv() {
+                Ok(Part::State(state)) => states.push(state),
+                Ok(Part::Collector(part)) => collector = Some(part),
+                Ok(Part::Effect { effect, has_unfinished_batch }) => {
+                    unfinished_effect = unfinished_effect.or(has_unfinished_batch.then_some(effect))
+                }
+                Ok(Part::Begin { .. } | Part::StopThread) | Err(_) => return Err(Unsaved::RunEnded),
+            }
+        }
+        let received = collector.expect("the collector sends a part");
+        let sessions = received.sessions.encode();
+        drop(received.sessions);
+        let clients = (received.encode_clients)();
+        let pause = states.iter().map(|state| state.pause).max().unwrap_or_default();
+        let encoded_states = self.encode_states(states, cursor.next, received.digest)?;
 
         self.wait_for_effects(cursor.next)?;
         // An effect that works in batches completes its work only at the end of a batch. A recovery from this
         // snapshot wouldn't repeat the calls of an unfinished batch, so their work could be lost.
-        if let Some(effect) = received.unfinished_effect {
-            return Err(self.unfinished_batch(effect).into());
+        if let Some(effect) = unfinished_effect {
+            let name = D::STAGES[ports.effects[effect].stage].name;
+            let reason = format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
+            return Err(Failure::storage(reason).into());
         }
         if let Some(receipt) = received.receipt {
-            self.wait_for_outputs(&receipt)?;
+            // A recovery from the snapshot won't produce the earlier outputs again, so they must be durable.
+            self.outputs_hold.release_below(receipt.wait_unless_broken().map_err(outputs::unavailable)?)?;
         }
         self.release_last_output(received.produced)?;
 
         let manifest = lock(&self.handle.watch).planned.clone();
         let states = self.with_stage_ids(encoded_states, &manifest)?;
         let snapshot = Snapshot {
-            clients: received.encoded_clients.map_err(Failure::storage)?,
+            clients: clients.map_err(Failure::storage)?,
             inherited,
-            sessions: received.encoded_sessions,
+            sessions,
             channels: SavedChannels::new(inboxes, received.outboxes),
             ..Snapshot::new(cursor, received.produced, received.replies, states, &manifest)
         };
@@ -295,19 +242,19 @@ impl<D: Declaration> SnapshotWriter<D> {
         digest: Digest,
     ) -> Result<Vec<EncodedState>, Unsaved> {
         let mut states = if self.handle.ports.is_snapshot_by_replay.get() {
-            check_replay_is_safe(worker_parts)?;
+            // The replay starts from a clone of the worker's initial state. If the clone shares data with
+            // the live state, the replay would change both.
+            for part in worker_parts {
+                // For a snapshot by replay, these parts hold no state. Their `encode` only checks for shared
+                // data.
+                (part.encode)().map_err(Failure::storage)?;
+            }
             self.replay(next, digest)?
         } else {
             worker_parts
         };
         states.sort_by_key(|state| state.worker);
         Ok(states.into_iter().map(|state| (state.encode)()).collect())
-    }
-
-    fn unfinished_batch(&self, effect: usize) -> Failure {
-        let name = D::STAGES[self.handle.ports.effects[effect].stage].name;
-        let reason = format!("the effect `{name}` hasn't finished its batch; the next call finishes it");
-        Failure::storage(reason)
     }
 
     /// Pairs each worker's state with the id of its stage. Fails if a state couldn't be encoded.
@@ -361,13 +308,6 @@ impl<D: Declaration> SnapshotWriter<D> {
         uncommitted.calls.front().is_some_and(|follow_up| follow_up.cause.sequence < next)
     }
 
-    /// Waits until the outputs before the snapshot are durable, because a recovery from the snapshot won't
-    /// produce them again. `receipt` belongs to the last of these outputs.
-    fn wait_for_outputs(&self, receipt: &Receipt) -> Result<(), Failure> {
-        let last_output = receipt.wait_unless_broken().map_err(outputs::unavailable)?;
-        self.outputs_hold.release_below(last_output)
-    }
-
     /// Lets retention by age remove the last output too, if the next recovery can do without it.
     fn release_last_output(&self, produced: Produced) -> Result<(), Failure> {
         let count = produced.count as Sequence;
@@ -378,31 +318,10 @@ impl<D: Declaration> SnapshotWriter<D> {
         if !ends_at_snapshot || self.outputs.retention_age().is_none() {
             return Ok(());
         }
-        let is_last_output_held = self.outputs_hold.get() < count;
-        if is_last_output_held {
+        if self.outputs_hold.get() < count {
             self.outputs_hold.release_below(count)?;
         }
         Ok(())
-    }
-
-    /// Compares this replica's `hash` of a snapshot with the leader's, and fails the run if they differ. If
-    /// the leader's hash hasn't arrived yet, `hash` is kept and compared later.
-    fn compare_with_leader(&self, hash: SnapshotHash) {
-        if let Err(failure) = lock(&self.snapshot_hashes).compare_and_remember(hash) {
-            self.handle.ports.fail(failure);
-        }
-    }
-
-    /// Clears the status's `snapshot_problem` if the snapshot that ends at `next` is new.
-    fn clear_problem_if_new(&self, next: Sequence) {
-        self.shared.update(|current| {
-            // The problem may be a damaged snapshot, which only a new one replaces. A snapshot up to
-            // `recovery_to` isn't new: the recovery has only recomputed it while replaying the log.
-            let is_new_snapshot = next > current.status.recovery_to;
-            if is_new_snapshot {
-                current.status.snapshot_problem = None;
-            }
-        });
     }
 
     /// On the live leader, saves the snapshot, and returns its status. A standby, or a leader that still
@@ -417,8 +336,18 @@ impl<D: Declaration> SnapshotWriter<D> {
     ) -> Result<Option<SnapshotStatus>, Failure> {
         let hash_entry = SnapshotHash { next: snapshot.cursor.next, build: self.shared.build.id, hash };
         if !occasion.is_live_leader {
-            self.compare_with_leader(hash_entry);
-            self.clear_problem_if_new(snapshot.cursor.next);
+            // If the leader's hash hasn't arrived yet, this one is kept and compared later.
+            if let Err(failure) = lock(&self.snapshot_hashes).compare_and_remember(hash_entry) {
+                self.handle.ports.fail(failure);
+            }
+            self.shared.update(|current| {
+                // The problem may be a damaged snapshot, which only a new one replaces. A snapshot up to
+                // `recovery_to` isn't new: the recovery has only recomputed it while replaying the log.
+                let is_new_snapshot = snapshot.cursor.next > current.status.recovery_to;
+                if is_new_snapshot {
+                    current.status.snapshot_problem = None;
+                }
+            });
             return Ok(None);
         }
         self.save(snapshot, hash_entry, pause, occasion.is_logged).map(Some)
@@ -437,7 +366,10 @@ impl<D: Declaration> SnapshotWriter<D> {
         // an older snapshot than this one.
         self.handle.ports.effect_positions().try_for_each(|it| it.store()).map_err(Failure::storage)?;
         self.forget_removed_calls(&mut snapshot)?;
-        self.add_samples(&mut snapshot)?;
+        let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
+        let inputs = recent_inputs::<D>(&self.log, snapshot.cursor.next, &self.skipped, &self.samples)?;
+        self.samples = sample(&lock(&self.shared.recipe), manifest, inputs);
+        snapshot.samples.clone_from(&self.samples);
         let next = snapshot.cursor.next;
         let bytes = snapshot.encode();
         self.store.save(next, &bytes)?;
@@ -457,34 +389,9 @@ impl<D: Declaration> SnapshotWriter<D> {
         }
         let first_retained = self.log.first_sequence().map_err(Failure::storage)?;
         snapshot.replies.forget_before(first_retained);
-        // `add_samples` would copy these inputs of the previous snapshot into this one. Retention may have
+        // `save` would copy these inputs of the previous snapshot into this one. Retention may have
         // removed their calls since, so drop them.
         self.samples.clear();
         Ok(())
     }
-
-    /// Adds samples to the snapshot, and keeps them for the next snapshot.
-    fn add_samples(&mut self, snapshot: &mut Snapshot) -> Result<(), Failure> {
-        let manifest = snapshot.manifest.as_ref().expect("a new snapshot has a manifest");
-        let inputs = recent_inputs::<D>(&self.log, snapshot.cursor.next, &self.skipped, &self.samples)?;
-        self.samples = sample(&lock(&self.shared.recipe), manifest, inputs);
-        snapshot.samples.clone_from(&self.samples);
-        Ok(())
-    }
-}
-
-/// Fails if computing a snapshot by a replay of the log could change a worker's live state.
-///
-/// The replay starts from a clone of the worker's initial state. If the clone shares data with the live
-/// state, for example through an `Arc<Mutex<_>>`, the replay would change both.
-fn check_replay_is_safe(worker_parts: Vec<FrozenState>) -> Result<(), Failure> {
-    for part in worker_parts {
-        // For a snapshot by replay, these parts hold no state. Their `encode` only checks for shared data.
-        (part.encode)().map_err(Failure::storage)?;
-    }
-    Ok(())
-}
-
-fn longest_pause(states: &[FrozenState]) -> Duration {
-    states.iter().map(|state| state.pause).max().unwrap_or_default()
 }

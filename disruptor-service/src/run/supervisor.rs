@@ -80,7 +80,15 @@ fn after_run<D: Declaration>(
     attempt: &Attempt,
     backoff: &mut Backoff,
 ) -> Next {
-    trace_end_of_run(D::NAME, &ended);
+    // A failure's reason isn't traced, because it may quote an input.
+    let service = D::NAME;
+    match &ended {
+        Ok(()) => tracing::debug!(service, "the run has stopped"),
+        Err(RunError::Replan) => tracing::debug!(service, "the run needs a new plan"),
+        Err(RunError::Failed(Failure { kind, sequence, .. })) => {
+            tracing::debug!(service, ?kind, sequence, "the run has failed");
+        }
+    }
     match ended {
         Ok(()) => {
             shared.gate.interrupt_callers(&"the service stopped");
@@ -91,20 +99,16 @@ fn after_run<D: Declaration>(
         Err(RunError::Replan) if shared.is_stopping() => Next::Stop,
         Err(RunError::Replan) => Next::Run,
         Err(RunError::Failed(failure)) if failure.kind == FailureKind::Process => {
-            note_lost_process(shared, failure)
+            // The service isn't marked as failed: the next run starts as soon as the process is replaced, and
+            // new calls wait until then.
+            shared.gate.interrupt_callers(&failure);
+            if shared.is_stopping() {
+                return Next::Stop;
+            }
+            shared.update(|current| current.status.lost_process = Some(failure));
+            Next::Run
         }
         Err(RunError::Failed(failure)) => failed::wait(shared, streams, failure, attempt, backoff),
-    }
-}
-
-/// Traces why a run has ended. A failure's reason is left out, because it may quote an input.
-fn trace_end_of_run(service: &str, ended: &Result<(), RunError>) {
-    match ended {
-        Ok(()) => tracing::debug!(service, "the run has stopped"),
-        Err(RunError::Replan) => tracing::debug!(service, "the run needs a new plan"),
-        Err(RunError::Failed(Failure { kind, sequence, .. })) => {
-            tracing::debug!(service, ?kind, sequence, "the run has failed");
-        }
     }
 }
 
@@ -117,7 +121,13 @@ fn begin_attempt<D: Declaration>(
     shared: &Arc<Shared<D>>,
     streams: &Streams,
 ) -> (Attempt, Result<Decisions, Failure>) {
-    begin_recovery(shared);
+    // This recovery fulfils an operator's request to restart.
+    lock(&shared.commands).restart = false;
+    shared.update(|current| {
+        current.status.phase = Phase::Recovering;
+        current.status.failure = None;
+        current.status.recoveries += 1;
+    });
     let settled = settle_skip(shared, &streams.log);
     let build_check_inputs = BuildCheckInputs::now(shared, streams);
     let stored = Decisions::load(&streams.log);
@@ -181,18 +191,7 @@ fn replicate_decisions<D: Declaration>(shared: &Shared<D>, streams: &Streams) ->
     }
     // A leader must wait now, because it runs effects and writes outputs even during its replay.
     let has_unreplicated_notes = lock(&shared.current).has_unreplicated_notes;
-    if has_unreplicated_notes { shared.wait_for_note_replication(&streams.log) } else { true }
-}
-
-/// Shows in the status that a recovery has begun. This also clears an operator's request to restart, which
-/// the recovery fulfils.
-fn begin_recovery<D: Declaration>(shared: &Shared<D>) {
-    lock(&shared.commands).restart = false;
-    shared.update(|current| {
-        current.status.phase = Phase::Recovering;
-        current.status.failure = None;
-        current.status.recoveries += 1;
-    });
+    !has_unreplicated_notes || shared.wait_for_note_replication(&streams.log)
 }
 
 /// Supervises a run until the service is told to stop, or the run fails or must be replaced.
@@ -240,15 +239,4 @@ fn start_main_run<D: Declaration>(
             side_run
         }
     }
-}
-
-/// Interrupts the calls in flight after a stage process has died. The service isn't marked as failed: the
-/// next run starts as soon as the process is replaced, and new calls wait until then.
-fn note_lost_process<D: Declaration>(shared: &Shared<D>, failure: Failure) -> Next {
-    shared.gate.interrupt_callers(&failure);
-    if shared.is_stopping() {
-        return Next::Stop;
-    }
-    shared.update(|current| current.status.lost_process = Some(failure));
-    Next::Run
 }

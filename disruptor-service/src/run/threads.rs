@@ -34,20 +34,16 @@ impl Threads {
         // An effect that is stuck in its handler may still be running. When the handler returns, `has_ended`
         // tells the effect to stop, because the next run handles the remaining calls.
         ports.has_ended.set(true);
-        end_waits(ports);
+        // Wake the waiting threads, so that they notice the end of the run, and fail the queued
+        // queries.
+        ports.send_snapshot_part(Part::StopThread);
+        ports.query_thread.wake();
+        ports.channels.changed.notify(usize::MAX);
+        for port in &ports.workers {
+            port.query_desk.close();
+        }
         join(self.snapshots);
         join(self.feeder);
-    }
-}
-
-/// Wakes the threads that wait for snapshots, queries or channels, so that they notice the end of the run,
-/// and fails the queries that are still queued.
-fn end_waits(ports: &Ports) {
-    ports.send_snapshot_part(Part::StopThread);
-    ports.query_thread.wake();
-    ports.channels.changed.notify(usize::MAX);
-    for port in &ports.workers {
-        port.query_desk.close();
     }
 }
 

@@ -108,10 +108,7 @@ impl Attachment {
         // Register the waker only if this connection still has the session, so that it never replaces the
         // waker of a newer connection.
         if let Some(record) = sessions.attached(self.session, self.connection) {
-            match &mut record.waker {
-                Some(registered) => registered.clone_from(waker),
-                None => record.waker = Some(waker.clone()),
-            }
+            record.waker.get_or_insert_with(|| waker.clone()).clone_from(waker);
         }
         sessions.released_below
     }
@@ -133,8 +130,7 @@ impl Attachment {
                 break;
             }
             self.next += 1;
-            let wants_more = each(number, message);
-            if !wants_more {
+            if !each(number, message) {
                 break;
             }
         }

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use crate::base::session::{CloseReason, Session};
 
 /// What the leader knows of a session's client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Presence {
     /// This replica doesn't lead, or the session is closed.
+    #[default]
     Unknown,
     /// The number identifies the connection.
     Connected(u64),

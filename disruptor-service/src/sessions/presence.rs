@@ -58,13 +58,6 @@ impl SessionRecord {
         Ending { reason: Some(reason), missed }
     }
 
-    /// Whether the last message that the client has received is also in this log. The message's number isn't
-    /// proof enough: if a failover has lost the message, a new message may have the same number. So this
-    /// compares the message's time too.
-    fn has_same_history(&self, resume: Resume) -> bool {
-        self.time_of_last(resume.received) == Some(resume.time)
-    }
-
     /// Returns the time of the last message that a client has received, if it has received `count` messages.
     /// Returns `None` if the record doesn't have that message's time.
     fn time_of_last(&self, count: u64) -> Option<u64> {
@@ -115,7 +108,10 @@ impl Sessions {
         if is_closing || is_not_leader {
             return Verdict::AskAgain;
         }
-        if !record.has_same_history(resume) {
+
+        // If a failover has lost the client's last message, a new one may have the same number. So compare
+        // the message's time too.
+        if record.time_of_last(resume.received) != Some(resume.time) {
             // The client may have received messages that this replica's log lacks, so close the session. The
             // client learns of that when it asks again.
             self.mark_closing(session, CloseReason::Lost);
@@ -163,8 +159,7 @@ impl Sessions {
         let deadlines = leader.deadlines.clone();
         for (deadline, session) in deadlines {
             // A session that is closing is in `deadlines` too, with the deadline 0. Don't postpone that one.
-            let is_in_grace_period = self.records[&session].presence == Presence::Absent(deadline);
-            if is_in_grace_period {
+            if self.records[&session].presence == Presence::Absent(deadline) {
                 self.set_presence(session, Presence::Absent(deadline.saturating_add_signed(nanos)));
             }
         }
@@ -185,8 +180,9 @@ impl Sessions {
 
     /// Drops the session's messages with numbers below `below`, which the client has acknowledged.
     pub(super) fn acknowledge(&mut self, session: Session, below: u64) {
-        let has_dropped_messages = self.drop_acknowledged(session, below);
-        if has_dropped_messages && let Some(leader) = &mut self.leader {
+        if self.drop_acknowledged(session, below)
+            && let Some(leader) = &mut self.leader
+        {
             // The leader logs the acknowledgement later, so that the standbys drop the messages too.
             leader.sessions_with_unlogged_acks.insert(session);
         }
@@ -239,7 +235,14 @@ impl Sessions {
         for session in self.past_deadline(now, max_entries) {
             // A session that is already closing keeps its reason.
             self.mark_closing(session, CloseReason::Expired);
-            entries.push(self.closing_entry(session));
+            let record = &self.records[&session];
+            let Presence::Closing(reason) = record.presence else {
+                unreachable!("the session was marked as closing")
+            };
+            entries.push((
+                SessionEntry::Close { client: record.client, session, reason },
+                record.caller.clone(),
+            ));
         }
         entries
     }
@@ -249,14 +252,6 @@ impl Sessions {
         let Some(leader) = &self.leader else { return Vec::new() };
         let passed = leader.deadlines.iter().take_while(|(deadline, _)| *deadline <= now);
         passed.take(max).map(|(_, session)| *session).collect()
-    }
-
-    fn closing_entry(&self, session: Session) -> (SessionEntry, Option<Caller>) {
-        let record = &self.records[&session];
-        let Presence::Closing(reason) = record.presence else {
-            unreachable!("the session was marked as closing")
-        };
-        (SessionEntry::Close { client: record.client, session, reason }, record.caller.clone())
     }
 
     /// Marks the sessions with the most unacknowledged bytes as closing, until the others add up to at most

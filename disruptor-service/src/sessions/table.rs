@@ -55,7 +55,7 @@ pub(crate) enum Change {
     Received(Vec<u8>),
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct SessionRecord {
     pub(super) client: u128,
     pub(super) caller: Option<Caller>,
@@ -81,21 +81,6 @@ pub(super) struct Closed {
 }
 
 impl SessionRecord {
-    fn new(client: u128, caller: Option<Caller>) -> Self {
-        Self {
-            client,
-            caller,
-            acknowledged: 0,
-            acknowledged_time: 0,
-            sent: 0,
-            messages: VecDeque::new(),
-            bytes: 0,
-            closed: None,
-            presence: Presence::Unknown,
-            waker: None,
-        }
-    }
-
     /// Returns the message with this number, or `None` if it is acknowledged or doesn't exist yet.
     pub(super) fn message(&self, number: u64) -> Option<&Message> {
         let index = number.checked_sub(self.acknowledged)?;
@@ -127,7 +112,7 @@ impl SessionRecord {
     fn decode(fields: &mut Fields<'_>) -> Option<(Session, Self)> {
         let client = fields.u128()?;
         let caller = Caller::parse(str::from_utf8(fields.bytes()?).ok()?);
-        let mut record = Self::new(client, caller);
+        let mut record = Self { client, caller, ..Self::default() };
         let reason = fields.u32()?;
         let session = Session(fields.u64()?);
         let closed_at = fields.u64()?;
@@ -137,8 +122,7 @@ impl SessionRecord {
         record.acknowledged = fields.u64()?;
         record.acknowledged_time = fields.u64()?;
         record.sent = fields.u64()?;
-        let message_count = fields.u64()?;
-        for _ in 0..message_count {
+        for _ in 0..fields.u64()? {
             let message =
                 Message { sequence: fields.i64()?, time: fields.u64()?, json: fields.bytes()?.into() };
             record.bytes += message.bytes();
@@ -200,7 +184,7 @@ impl Sessions {
         match self.changes.pop_front().expect("the sequencer has queued the entry's change") {
             Change::Open(client, caller) => {
                 let session = Session(sequence.cast_unsigned());
-                self.insert(session, SessionRecord::new(client, caller));
+                self.insert(session, SessionRecord { client, caller, ..SessionRecord::default() });
                 // The client's connection attaches only after this entry. If it never does, the session
                 // expires.
                 self.start_grace(session, time);
@@ -267,8 +251,7 @@ impl Sessions {
             self.closed_sessions.pop_front();
             self.records.remove(&session);
             // The client may have opened a newer session, which must stay in `by_client`.
-            let is_latest_of_client = self.by_client.get(&client) == Some(&session);
-            if is_latest_of_client {
+            if self.by_client.get(&client) == Some(&session) {
                 self.by_client.remove(&client);
             }
         }
@@ -288,8 +271,7 @@ impl Sessions {
             self.bytes -= message.bytes();
         }
         // A burst of messages may have grown the queue. Free that memory, but keep some room for new ones.
-        let kept_capacity = 4 + 4 * record.messages.len();
-        record.messages.shrink_to(kept_capacity);
+        record.messages.shrink_to(4 + 4 * record.messages.len());
         record.acknowledged > acknowledged_before
     }
 
@@ -314,7 +296,9 @@ impl Sessions {
         if self.sessions_to_wake.last() != Some(&session) {
             self.sessions_to_wake.push(session);
         }
-        self.mark_closing_on_overflow(session);
+        if self.records[&session].bytes > MAX_SESSION_BYTES {
+            self.mark_closing(session, CloseReason::Overflow);
+        }
     }
 
     /// Changes a session's presence, and updates the leader's `deadlines`. On a standby, this does nothing.
@@ -347,12 +331,6 @@ impl Sessions {
         }
     }
 
-    fn mark_closing_on_overflow(&mut self, session: Session) {
-        if self.records[&session].bytes > MAX_SESSION_BYTES {
-            self.mark_closing(session, CloseReason::Overflow);
-        }
-    }
-
     /// Lets connections send the messages of the entries below `next`. Returns the tasks to wake.
     pub(crate) fn release(&mut self, next: Sequence) -> Vec<Waker> {
         self.released_below = next;
@@ -360,10 +338,7 @@ impl Sessions {
         // task that has begun to wait since then.
         let mut wakers = Vec::new();
         for session in self.sessions_to_wake.drain(..) {
-            let Some(record) = self.records.get_mut(&session) else { continue };
-            if let Some(waker) = record.waker.take() {
-                wakers.push(waker);
-            }
+            wakers.extend(self.records.get_mut(&session).and_then(|record| record.waker.take()));
         }
         wakers
     }

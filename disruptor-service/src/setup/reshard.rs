@@ -56,7 +56,7 @@ impl<S> Workers<S> {
         let new_timers = &mut self.new_workers[worker].timers;
         let both_have_timer = self.unmoved_timers.due(id).is_some() && new_timers.due(id).is_some();
         if both_have_timer {
-            // `check_moved_timers` fails with this id, after the user's `divide` function has returned.
+            // `move_old_worker` fails with this id, after the user's `divide` function has returned.
             self.colliding_timer = Some(id);
         }
         self.unmoved_timers.copy_to(id, new_timers);
@@ -70,21 +70,6 @@ impl<S> Workers<S> {
             self.unmoved_timers.copy_to(id, &mut worker.timers);
         }
         self.unmoved_timers.cancel(id);
-    }
-
-    /// Fails if two timers have collided, or if one of the old worker's timers wasn't moved.
-    fn check_moved_timers(&self) -> Result<(), String> {
-        if let Some(id) = self.colliding_timer {
-            return Err(format!(
-                "`reshard` has moved two timers with the id {id} to the same worker: use `share_timer`"
-            ));
-        }
-        if let Some(id) = self.unmoved_timers.ids().first() {
-            return Err(format!(
-                "`reshard` has left the timer {id} behind: call `move_timer` for each timer"
-            ));
-        }
-        Ok(())
     }
 }
 
@@ -138,8 +123,12 @@ fn divide_saved_states<S: State>(
         move_old_worker(old, initial, &mut workers, divide)?;
     }
     // All new workers get the same counter, which is high enough that no id is issued twice.
-    let old_worker_count = saved.len();
-    let new_counter = new_id_counter(highest_counter, old_worker_count, new_worker_count);
+
+    // The workers' ids interleave: the first of three workers issues 1, 4, 7 and so on. So the old ids are at
+    // most `highest_id`. New workers that start with the counter `n` issue ids above `n * new_workers`.
+    // Take the lowest `n` for which that product reaches `highest_id`.
+    let highest_id = highest_counter * saved.len() as u64;
+    let new_counter = highest_id.div_ceil(new_worker_count as u64);
     workers.new_workers.into_iter().map(|worker| worker.encode(new_counter)).collect()
 }
 
@@ -154,16 +143,13 @@ fn move_old_worker<S: State>(
     load_state(&mut state, old.state)?;
     workers.unmoved_timers = old.timers;
     catch_panic(|| divide(state, workers)).map_err(|panic| format!("`reshard` {panic}"))?;
-    workers.check_moved_timers()
-}
-
-/// Returns the id counter with which every new worker starts, so that all new ids are above the old ones. A
-/// worker's counter is the number of ids that it has issued. `highest_counter` is the highest among the old
-/// workers.
-fn new_id_counter(highest_counter: u64, old_workers: usize, new_workers: usize) -> u64 {
-    // The workers' ids interleave: the first of three workers issues 1, 4, 7 and so on. So the old ids are at
-    // most `highest_id`. New workers that start with the counter `n` issue ids above `n * new_workers`.
-    // Return the lowest `n` for which that product reaches `highest_id`.
-    let highest_id = highest_counter * old_workers as u64;
-    highest_id.div_ceil(new_workers as u64)
+    if let Some(id) = workers.colliding_timer {
+        return Err(format!(
+            "`reshard` has moved two timers with the id {id} to the same worker: use `share_timer`"
+        ));
+    }
+    if let Some(id) = workers.unmoved_timers.ids().first() {
+        return Err(format!("`reshard` has left the timer {id} behind: call `move_timer` for each timer"));
+    }
+    Ok(())
 }

@@ -102,8 +102,7 @@ impl<D: Declaration> Builder<D> {
     #[track_caller]
     pub fn assert_contract(self, file: impl AsRef<Path>) {
         let is_in_ci = env::var_os("CI").is_some_and(|value| !value.is_empty() && value != "false");
-        let may_write = !is_in_ci;
-        if let Err(reason) = self.check_contract(file.as_ref(), may_write) {
+        if let Err(reason) = self.check_contract(file.as_ref(), !is_in_ci) {
             panic!("{}: {reason}", file.as_ref().display());
         }
     }

@@ -112,8 +112,13 @@ impl Case {
             // steps and their numbers.
             case.push(match random.number(0..100) {
                 0..70 => {
-                    let input = codec::encode_input::<D>(&mut buffer, &generate_input(random))
-                        .map_err(refused_input_fault)?;
+                    let input =
+                        codec::encode_input::<D>(&mut buffer, &generate_input(random)).map_err(|error| {
+                            Counterexample::new(
+                                Fault::Encoding,
+                                format!("The service would refuse a generated input: {error}"),
+                            )
+                        })?;
                     Step::Call(input.to_vec())
                 }
                 70..74 => Step::Retry(random.number(0..20)),
@@ -145,13 +150,6 @@ fn generate_client_step(random: &mut Random, callers: &[Caller], is_first: bool)
         80..84 => Some(Step::Leave(client)),
         _ => None,
     }
-}
-
-/// Returns the counterexample for a generated input that can't be encoded as a call. It has no steps, because
-/// the case was never run.
-fn refused_input_fault(error: String) -> Counterexample {
-    let description = format!("The service would refuse a generated input: {error}");
-    Counterexample { fault: Fault::Encoding, description, seed: None, case: Case::default() }
 }
 
 impl fmt::Display for Case {

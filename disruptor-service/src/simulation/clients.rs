@@ -79,14 +79,8 @@ impl Clients {
         results: &Results,
     ) -> Result<(), Found> {
         let is_repeated = match event {
-            Some(SessionEvent::Opened(session)) => {
-                let earlier_opening = self.open_sessions.insert(session, Vec::new());
-                earlier_opening.is_some()
-            }
-            Some(SessionEvent::Closed(session, _)) => {
-                let was_open = self.open_sessions.remove(&session).is_some();
-                !was_open
-            }
+            Some(SessionEvent::Opened(session)) => self.open_sessions.insert(session, Vec::new()).is_some(),
+            Some(SessionEvent::Closed(session, _)) => self.open_sessions.remove(&session).is_none(),
             None => false,
         };
         for (output, _) in results.outputs() {
@@ -109,8 +103,7 @@ impl Clients {
         now: u64,
     ) -> Result<Connection, Found> {
         self.disconnect(number, now);
-        let has_resumed = self.try_to_resume(number, caller, sessions)?;
-        if has_resumed {
+        if self.try_to_resume(number, caller, sessions)? {
             return Ok(Connection::Attached);
         }
         self.last_id += 1;

@@ -39,8 +39,9 @@ const MAX_SUSPECTS: usize = 2;
 /// The second combines only their sizes, for results that contain times and so differ at every date.
 type Measure = fn(&Results) -> u64;
 const MEASURES: [Measure; 2] = [Results::hash, |results| {
-    let outputs = results.outputs().map(|(_, encoded)| encoded.len());
-    outputs
+    results
+        .outputs()
+        .map(|(_, encoded)| encoded.len())
         .chain(results.reply.as_ref().map(Vec::len))
         .fold(0, |sizes, size| sizes.rotate_left(16) ^ size as u64)
 }];
@@ -85,11 +86,6 @@ impl Extremes {
         let future = [EXTREME_NANOS, EXTREME_NANOS + week].map(replay_at_offset);
         Self { past, future }
     }
-
-    /// Returns how many entries have results in all four replays.
-    fn entry_count(&self) -> usize {
-        self.past.iter().chain(&self.future).map(Vec::len).min().unwrap_or(0)
-    }
 }
 
 /// An entry whose result depends on the side of the real clock on which the log lies.
@@ -111,7 +107,8 @@ pub(super) fn check<D: Declaration>(checks: &Checks<D>, disk: &Disk) -> Result<(
         return Ok(());
     }
     let extremes = Extremes::of(checks, disk);
-    let suspects = (0..extremes.entry_count()).filter_map(|entry| Suspect::find(entry, &extremes));
+    let entries = extremes.past.iter().chain(&extremes.future).map(Vec::len).min().unwrap_or(0);
+    let suspects = (0..entries).filter_map(|entry| Suspect::find(entry, &extremes));
     for suspect in suspects.take(MAX_SUSPECTS) {
         suspect.examine(|start| replay_entry(checks, disk, suspect.entry, start))?;
     }
@@ -205,7 +202,15 @@ impl Suspect {
             let is_last = Instant::now() >= deadline;
             let after = compute_result();
             if after != *before {
-                return Err(real_clock_fault(self.entry, before, &after));
+                let text = format!(
+                    "The reply or the outputs at sequence {} change as real time passes.\n  \
+                     at first: {}\n  a moment later: {}\n\
+                     A stage compares a time with the real clock. Use `context.time()` instead.",
+                    self.entry,
+                    before.show(),
+                    after.show()
+                );
+                return Err(Found(Fault::Nondeterminism, text));
             }
             if is_last {
                 return Ok(());
@@ -213,15 +218,4 @@ impl Suspect {
             thread::sleep(POLL_INTERVAL);
         }
     }
-}
-
-fn real_clock_fault(sequence: usize, before: &Results, after: &Results) -> Found {
-    let before = before.show();
-    let after = after.show();
-    let text = format!(
-        "The reply or the outputs at sequence {sequence} change as real time passes.\n  \
-         at first: {before}\n  a moment later: {after}\n\
-         A stage compares a time with the real clock. Use `context.time()` instead."
-    );
-    Found(Fault::Nondeterminism, text)
 }

@@ -72,12 +72,7 @@ fn partitions_of(member: &dyn Member) -> Vec<Option<Partition>> {
 
 /// Returns the instances in the order of the members and their partitions.
 pub(super) fn instances(members: &[&dyn Member]) -> Result<Vec<Instance>, Counterexample> {
-    let fail = |description| Counterexample {
-        fault: Fault::Failure,
-        description,
-        seed: None,
-        case: Case::default(),
-    };
+    let fail = |description| Counterexample::new(Fault::Failure, description);
     let names: Vec<_> = members.iter().map(|member| member.name()).collect();
     let first_instance =
         |member: usize| members[..member].iter().map(|it| partitions_of(*it).len()).sum::<usize>();

@@ -413,8 +413,7 @@ impl<D: Declaration> Member for Simulation<D> {
         // Create the service's builder only to read its settings.
         let config = (self.checks.service)().config;
         // The grace period is set only if sessions are on.
-        let has_sessions = config.grace.is_some();
-        if has_sessions && self.callers.is_empty() {
+        if config.grace.is_some() && self.callers.is_empty() {
             self.callers.extend(["anna", "ben", "cleo"].map(Caller::user));
         }
         let Case(mut random_steps) =
@@ -424,7 +423,10 @@ impl<D: Declaration> Member for Simulation<D> {
             random_steps.splice(2 * third..2 * third, [Step::Deploy, Step::Upgrade]);
             random_steps.insert(third, Step::Deploy);
         }
-        Ok(Case([initial_upgrades(seed, config.version), random_steps].concat()))
+
+        // Half of the cases begin at the build's version, and the others at version 1.
+        let upgrades = if seed.is_multiple_of(2) { config.version as usize - 1 } else { 0 };
+        Ok(Case([vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)], random_steps].concat()))
     }
 
     fn partitions(&self) -> Option<u32> {
@@ -442,16 +444,11 @@ impl<D: Declaration> Member for Simulation<D> {
     }
 }
 
-/// Returns the upgrades with which the case for this seed begins. A simulated log starts at version 1 of the
-/// service, and each upgrade raises that version by one.
-fn initial_upgrades(seed: u64, build_version: u32) -> Vec<Step> {
-    // Half of the cases begin at version 1, like an old log.
-    if !seed.is_multiple_of(2) {
-        return Vec::new();
+impl Counterexample {
+    /// Describes a fault that needs no steps.
+    fn new(fault: Fault, description: String) -> Self {
+        Self { fault, description, seed: None, case: Case::default() }
     }
-    // The others are like a real new log, which begins at the build's version.
-    let upgrades = build_version as usize - 1;
-    vec![Step::Upgrade; upgrades.min(MAX_UPGRADES)]
 }
 
 impl fmt::Display for Counterexample {

@@ -236,12 +236,6 @@ impl<'a> Network<'a> {
         if fate == Fate::AnswerLost {
             return Ok(());
         }
-        self.take_answer(channel, answer)
-    }
-
-    /// Gives a channel's sender the `answer` to a batch, which says how far the receiver has got in the
-    /// channel. If the answer differs from the last one, the sender logs the delivery.
-    fn take_answer(&mut self, channel: usize, answer: Position) -> Result<(), Found> {
         let Channel { sender, target, last_answer, .. } = self.channels[channel];
         if answer == last_answer {
             return Ok(());

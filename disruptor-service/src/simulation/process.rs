@@ -44,10 +44,7 @@ fn test_name() -> Option<String> {
     let program = env::current_exe().ok()?;
     let (_, hash) = program.file_name()?.to_str()?.rsplit_once('-')?;
     let is_test = hash.len() == 16 && u64::from_str_radix(hash, 16).is_ok();
-    match thread::current().name() {
-        Some(name) if is_test && name != "main" => Some(name.to_owned()),
-        _ => None,
-    }
+    thread::current().name().filter(|name| is_test && *name != "main").map(str::to_owned)
 }
 
 impl SecondProcess {
@@ -70,12 +67,9 @@ impl SecondProcess {
             // checked the current simulation already.
             Ok(to_repeat) if to_repeat != number.to_string() => Self::AlreadyChecked,
             // This is a second process, and it has reached the simulation that it must check.
-            Ok(_) => {
-                let exit_code = if replay_stdin_and_print(checks).is_some() { 0 } else { 1 };
-                std::process::exit(exit_code)
-            }
+            Ok(_) => std::process::exit(i32::from(replay_stdin_and_print(checks).is_none())),
         };
-        if is_wanted { Some(second_process) } else { None }
+        is_wanted.then_some(second_process)
     }
 
     /// Lets a second process recover from a snapshot in the middle of the log, and fails if its results
@@ -102,7 +96,19 @@ impl SecondProcess {
                 return Ok(false);
             }
         };
-        compare_results(&disk.log, middle, &lines)?;
+        for (index, logged) in disk.log[middle..].iter().enumerate() {
+            let own = logged.results.show();
+            let other = lines.get(index).map_or("it crashed", |line| line);
+            if own != other {
+                let text = format!(
+                    "A restarted process disagrees at sequence {}.\n  a process that never stopped: {own}\n  \
+                 a new process that loaded a snapshot of the entries before sequence {middle}: {other}\n\
+                 A stage probably keeps state in a `static` or a thread-local. Move it into its state.",
+                    middle + index
+                );
+                return Err(Found(Fault::LostState, text));
+            }
+        }
         Ok(true)
     }
 
@@ -127,38 +133,16 @@ impl SecondProcess {
     }
 }
 
-/// Fails unless the second process has printed, as `lines`, the results that `log` has from `middle` on.
-fn compare_results(log: &[Logged], middle: usize, lines: &[String]) -> Result<(), Found> {
-    for (index, logged) in log[middle..].iter().enumerate() {
-        let own = logged.results.show();
-        let other = lines.get(index).map_or("it crashed", |line| line);
-        if own != other {
-            let text = format!(
-                "A restarted process disagrees at sequence {}.\n  a process that never stopped: {own}\n  \
-                 a new process that loaded a snapshot of the entries before sequence {middle}: {other}\n\
-                 A stage probably keeps state in a `static` or a thread-local. Move it into its state.",
-                middle + index
-            );
-            return Err(Found(Fault::LostState, text));
-        }
-    }
-    Ok(())
-}
-
 /// Picks the lines of results out of what the second process has printed, or says why it hasn't reached the
 /// simulation.
 fn result_lines(printed: io::Result<String>) -> Result<Vec<String>, String> {
     let printed = printed.map_err(|error| error.to_string())?;
     // Each line of the simulation begins with `PREFIX`. Whatever precedes the first one is other output.
-    let after_each_prefix = printed.split(PREFIX).skip(1);
-    let mut lines = after_each_prefix.map(first_line);
+    let mut lines =
+        printed.split(PREFIX).skip(1).map(|text| text.lines().next().unwrap_or_default().to_owned());
     // The first line has no results. It only shows that the process has reached the simulation.
     let _started = lines.next().ok_or("it ended before the simulation")?;
     Ok(lines.collect())
-}
-
-fn first_line(text: &str) -> String {
-    text.lines().next().unwrap_or_default().to_owned()
 }
 
 /// Runs in the second process: reads a snapshot and a log from the standard input, and prints the results of

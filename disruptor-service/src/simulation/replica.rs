@@ -332,7 +332,26 @@ impl<M: AnyMachine + ?Sized> Replica<M> {
         expected: &str,
         found: &str,
     ) -> Found {
-        let Diagnosis { fault, replica, causes } = self.diagnose();
+        let (fault, replica, causes) = match self.restored_at {
+            _ if self.is_old => (
+                Fault::Upgrade,
+                "a replica with the old build".to_owned(),
+                "The new build must give the old results until `context.version()` changes.",
+            ),
+            Some(next) => (
+                Fault::LostState,
+                format!("a replica that restarted from a snapshot of the entries before sequence {next}"),
+                "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` \
+                         keeps state.",
+            ),
+            None => (
+                Fault::Nondeterminism,
+                "another replica that applied the same log".to_owned(),
+                "A stage or `save` probably iterates over a `HashMap` or `HashSet`, reads the clock, \
+                         draws its own random numbers, or uses a static. Use `BTreeMap`, and the stage's \
+                         `context`.",
+            ),
+        };
         let [expected, found] = around_first_difference(expected, found);
         let text = format!(
             "Replicas disagree on {what} at sequence {sequence}.\n  a replica that never stopped: {expected}\n  \
@@ -340,40 +359,6 @@ impl<M: AnyMachine + ?Sized> Replica<M> {
         );
         Found(fault, text)
     }
-
-    /// Guesses why this replica differs from the reference, by whether it has started from a snapshot.
-    fn diagnose(&self) -> Diagnosis {
-        match self.restored_at {
-            _ if self.is_old => Diagnosis {
-                fault: Fault::Upgrade,
-                replica: "a replica with the old build".to_owned(),
-                causes: "The new build must give the old results until `context.version()` changes.",
-            },
-            Some(next) => Diagnosis {
-                fault: Fault::LostState,
-                replica: format!(
-                    "a replica that restarted from a snapshot of the entries before sequence {next}"
-                ),
-                causes: "Probably `save` or `load` leaves out a field, or a stage without `{ state: … }` \
-                         keeps state.",
-            },
-            None => Diagnosis {
-                fault: Fault::Nondeterminism,
-                replica: "another replica that applied the same log".to_owned(),
-                causes: "A stage or `save` probably iterates over a `HashMap` or `HashSet`, reads the clock, \
-                         draws its own random numbers, or uses a static. Use `BTreeMap`, and the stage's \
-                         `context`.",
-            },
-        }
-    }
-}
-
-/// Why a replica probably differs from the reference.
-struct Diagnosis {
-    fault: Fault,
-    /// Describes the replica to the user.
-    replica: String,
-    causes: &'static str,
 }
 
 /// Shortens two long texts to the part around their first difference.

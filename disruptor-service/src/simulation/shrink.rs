@@ -16,7 +16,11 @@ const SLOW_CASE_COST_IN_RUNS: usize = MAX_TOTAL_RUNS / 12;
 /// Shortens a counterexample by removing ranges of steps, from large to small. `run` runs each shorter case,
 /// and the removal is kept if the same kind of fault still occurs.
 pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample {
-    remove_passed_slow_checks(&mut found.case);
+    // Only the last step has failed, so the earlier slow checks have passed.
+    let Case(steps) = &mut found.case;
+    let last = steps.pop();
+    steps.retain(|step| !step.is_slow_check());
+    steps.extend(last);
     let mut runs_spent = 0;
     let mut length = found.case.steps().div_ceil(2);
     while length > 1 {
@@ -33,14 +37,6 @@ pub(super) fn shrink(run: &Run<'_>, mut found: Counterexample) -> Counterexample
     }
 }
 
-/// Removes the slow checks, which take real time, but keeps the case's last step, which has shown the fault.
-/// The earlier slow checks have passed, and would only slow down every run.
-fn remove_passed_slow_checks(Case(steps): &mut Case) {
-    let Some(last) = steps.pop() else { return };
-    steps.retain(|step| !step.is_slow_check());
-    steps.push(last);
-}
-
 /// Tries to remove each range of `length` steps, from the last to the first. Stops early once `runs_spent`
 /// reaches `MAX_TOTAL_RUNS`.
 fn remove_ranges(
@@ -51,7 +47,7 @@ fn remove_ranges(
 ) -> Counterexample {
     let mut end = found.case.steps();
     if found.case.has_slow_check() {
-        // `remove_passed_slow_checks` has left a slow check only as the last step. That step shows the fault,
+        // `shrink` has left a slow check only as the last step. That step shows the fault,
         // so it must stay.
         end -= 1;
     }
@@ -72,12 +68,5 @@ fn remove_ranges(
 /// Runs a case until it shows this kind of fault: a few times at most, or once if it takes real time.
 fn reproduce(run: &Run<'_>, case: &Case, fault: Fault) -> Option<Counterexample> {
     let runs = if case.has_slow_check() { 1 } else { RUNS_PER_FAST_CASE };
-    for _ in 0..runs {
-        if let Err(found) = run(case, &mut Report::default())
-            && found.fault == fault
-        {
-            return Some(found);
-        }
-    }
-    None
+    (0..runs).filter_map(|_| run(case, &mut Report::default()).err()).find(|found| found.fault == fault)
 }

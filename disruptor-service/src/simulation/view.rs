@@ -71,13 +71,10 @@ impl<D: Declaration> View<'_, D> {
         let decode = |json| {
             serde_json::from_slice(json).unwrap_or_else(|error| panic!("cannot decode a message: {error}"))
         };
-        let mut messages = Vec::new();
-        for (output, _encoded) in self.results.outputs() {
-            if let Some(session) = output.session() {
-                messages.push((session, decode(output.payload)));
-            }
-        }
-        messages
+        self.results
+            .outputs()
+            .filter_map(|(output, _)| Some((output.session()?, decode(output.payload))))
+            .collect()
     }
 
     /// Returns the entry's [caller](crate::Context::caller).

@@ -123,48 +123,6 @@ impl<D: Declaration> World<D> {
         self.disk.log.len() as Sequence
     }
 
-    /// Runs one step of a case. Then logs what a leader writes by itself: the ends of the sessions that are
-    /// due, and the follow-up calls.
-    fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
-        let nanos = |millis: &u64| millis.saturating_mul(1_000_000);
-        match step {
-            Step::Call(input) => self.call(input, report)?,
-            Step::Client(client, caller) => {
-                self.current_client = Some((*client, caller.clone()));
-                self.connect_current_client(report)?;
-            }
-            Step::Read(client) => report.messages += self.clients.read(*client)?,
-            Step::Disconnect(client) => self.clients.disconnect(*client, self.clock),
-            Step::Leave(client) => self.clients.leave(*client),
-            Step::Retry(calls_ago) => self.check_retry(*calls_ago, report)?,
-            Step::Wait(millis) => self.wait_until(self.clock.saturating_add(nanos(millis)), report)?,
-            // Unlike in a wait, no timer fires on the way.
-            Step::Outage(millis) => self.clock = self.clock.saturating_add(nanos(millis)),
-            Step::Snapshot => self.take_snapshot(report)?,
-            Step::Crash(entries_to_repeat) => self.crash_leader(*entries_to_repeat, report)?,
-            Step::Follow => self.catch_up_standby()?,
-            Step::Failover(millis) => self.fail_over(nanos(millis), report)?,
-            Step::Deploy => self.deploy(report)?,
-            Step::Upgrade if self.version < self.old_build().map_or(self.max_version, |old| old.version) => {
-                self.version += 1;
-                self.append(Written::Version(self.version), self.clock)?;
-            }
-            // There is no version left to upgrade to, or the step concerns the network between the services,
-            // which `network.rs` simulates.
-            Step::Upgrade | Step::Service(_) | Step::Send(..) | Step::Arrive(_) => {}
-            Step::Pause => self.replay_after_pause()?,
-            Step::Clock => clock::check(&self.checks, &self.disk)?,
-            Step::Process => {
-                if let Some(process) = self.second_process {
-                    let could_check = process.check(&self.checks, &self.disk)?;
-                    report.processes += u64::from(could_check);
-                }
-            }
-        }
-        self.close_due_sessions(report)?;
-        self.log_follow_ups(report)
-    }
-
     /// Returns the old build, while a replica runs it.
     fn old_build(&self) -> Option<Rc<OldBuild>> {
         self.checks.old.clone().filter(|_| self.leader.is_old || self.standby.is_old)
@@ -207,7 +165,20 @@ impl<D: Declaration> World<D> {
         let mut replies = self.disk.log.iter().rev().filter_map(|logged| logged.results.reply.as_deref());
         let Some(stored) = replies.nth(calls_ago as usize) else { return Ok(()) };
         report.retries += 1;
-        check_stored_reply::<D>(stored)
+        let reply = decode_reply::<D>(stored)?;
+        let mut buffer = EncodeBuffer::new();
+        let again = buffer.encode(&reply).unwrap_or_default();
+        if again == stored {
+            return Ok(());
+        }
+        let text = format!(
+            "A retry gets a different reply, because the reply changes when it is decoded.\n  \
+             first reply: {}\n  \
+         reply to the retry: {}",
+            show(stored),
+            show(again)
+        );
+        Err(Found(Fault::Encoding, text))
     }
 
     /// Advances the clock to `until`. On the way, timers fire and sessions expire in the order of their
@@ -277,8 +248,7 @@ impl<D: Declaration> World<D> {
         report.failovers += 1;
         report.restarts += 1;
         let new_standby = self.start_from_snapshot(self.leader.is_old)?;
-        let old_standby = std::mem::replace(&mut self.standby, new_standby);
-        self.leader = old_standby;
+        self.leader = std::mem::replace(&mut self.standby, new_standby);
         self.clock = self.clock.saturating_sub(behind_nanos);
         // The old leader may not have run the last entry's effects.
         let effects_done_below = self.log_end() - 1;
@@ -292,8 +262,7 @@ impl<D: Declaration> World<D> {
         // One round may not be enough: it may fire an earlier timer that has no call, it logs only a limited
         // number of calls, and those calls can schedule more.
         for _ in 0..MAX_OWN_CALL_ROUNDS {
-            let first_call_time = self.leader.machine.due().call;
-            if first_call_time <= self.clock {
+            if self.leader.machine.due().call <= self.clock {
                 self.fire_first_timer(report)?;
             }
         }
@@ -310,7 +279,12 @@ impl<D: Declaration> World<D> {
         // Close the sessions that are due first, so that the client can't resume one that has expired.
         self.close_due_sessions(report)?;
         if let Connection::NeedsSession { client_id } = self.try_connect(client, &caller)? {
-            self.open_session(client_id, &caller, report)?;
+            report.sessions += 1;
+            self.fire_due_calls(report)?;
+            self.append(
+                Written::Session(SessionEntry::Open { client: client_id }, Some(caller.clone())),
+                self.clock,
+            )?;
             self.try_connect(client, &caller)?;
         }
         Ok(self.clients.origin(client))
@@ -318,12 +292,6 @@ impl<D: Declaration> World<D> {
 
     fn try_connect(&mut self, client: u64, caller: &Caller) -> Result<Connection, Found> {
         self.clients.connect(client, caller, self.leader.machine.sessions(), self.clock)
-    }
-
-    fn open_session(&mut self, id: u128, caller: &Caller, report: &mut Report) -> Result<(), Found> {
-        report.sessions += 1;
-        self.fire_due_calls(report)?;
-        self.append(Written::Session(SessionEntry::Open { client: id }, Some(caller.clone())), self.clock)
     }
 
     /// Logs the end of each session that is due to close, for example because its client has left or its
@@ -335,18 +303,6 @@ impl<D: Declaration> World<D> {
             self.append(Written::Session(entry, caller), self.clock)?;
         }
         Ok(())
-    }
-
-    /// Lets the connected clients read the rest, and then lets all sessions expire.
-    fn end_sessions(&mut self, report: &mut Report) -> Result<(), Found> {
-        let Some(grace_nanos) = self.grace_nanos else { return Ok(()) };
-        for client in self.clients.numbers() {
-            report.messages += self.clients.read(client)?;
-            self.clients.disconnect(client, self.clock);
-        }
-        self.clock = self.clock.saturating_add(grace_nanos);
-        self.close_due_sessions(report)?;
-        self.clients.check_all_closed()
     }
 
     /// Fires the timer that is due first, by logging a tick or the scheduled calls that are due.
@@ -386,8 +342,7 @@ impl<D: Declaration> World<D> {
         let Origin::Effect(effect, cause) = origin else { unreachable!("an effect has made the call") };
         // After a crash or a failover, an effect may run again and repeat its calls. The causes of an
         // effect's calls ascend, so only a call beyond the last logged cause is new.
-        let is_duplicate = self.last_logged_causes.get(&effect).is_some_and(|last| cause <= *last);
-        if is_duplicate {
+        if self.last_logged_causes.get(&effect).is_some_and(|last| cause <= *last) {
             return Ok(());
         }
         self.last_logged_causes.insert(effect, cause);
@@ -422,50 +377,34 @@ impl<D: Declaration> World<D> {
         self.leader.apply_until(&self.disk.log, self.effects_done_below)?;
         self.leader.machine.lead();
         self.leader.apply_until(&self.disk.log, self.disk.log.len() as Sequence)?;
-        self.take_over_sessions();
-        Ok(())
-    }
-
-    /// Disconnects all clients from the old leader, and lets the new one decide when their sessions close.
-    fn take_over_sessions(&mut self) {
         for client in self.clients.numbers() {
             self.clients.disconnect(client, self.clock);
         }
         lock(self.leader.machine.sessions()).lead(self.clock, self.grace_nanos.unwrap_or(0));
+        Ok(())
     }
 
     /// Logs an entry. The reference replica applies it before the others, and must then satisfy the user's
     /// invariants.
     fn append(&mut self, written: Written, time: u64) -> Result<(), Found> {
-        let results = self.apply_to_reference(&written, time)?;
+        let results = self.reference.apply(Stamp::new(self.log_end(), time), written.entry())?;
+        let unstorable = |reason| Found(Fault::Encoding, format!("A reply can't be stored: {reason}"));
+        self.reference.check_reply().map_err(unstorable)?;
         // For a call that was answered, the invariants also see the decoded input and reply.
         let mut event = D::event();
-        let reply = match results.reply.as_deref() {
-            Some(encoded) => Some(decode_reply::<D>(encoded)?),
-            None => None,
-        };
+        let reply = results.reply.as_deref().map(decode_reply::<D>).transpose()?;
         let call = match (&written, &reply) {
-            (Written::Call(.., input), Some(reply)) => Some((decode_input::<D>(&mut event, input)?, reply)),
+            (Written::Call(.., input), Some(reply)) => {
+                decode("An input", input, || D::decode_input(&mut event, input))?;
+                Some((&*D::input(&mut event), reply))
+            }
             _ => None,
         };
         let view = View { machine: &mut self.reference, call, results: &results };
         self.checks.check_invariants(view, "after")?;
         // The clients' reads are later checked against this record.
         self.clients.record_sessions_and_messages(self.reference.identity().event, &results)?;
-        self.store_and_replicate(Logged { time, written, results })
-    }
-
-    /// Applies the log's next entry to the reference. Fails if the reply to it can't be stored.
-    fn apply_to_reference(&mut self, written: &Written, time: u64) -> Result<Results, Found> {
-        let results = self.reference.apply(Stamp::new(self.log_end(), time), written.entry())?;
-        let unstorable = |reason| Found(Fault::Encoding, format!("A reply can't be stored: {reason}"));
-        self.reference.check_reply().map_err(unstorable)?;
-        Ok(results)
-    }
-
-    /// Adds an entry to the log. The twin and the leader apply it, and must get the reference's results.
-    fn store_and_replicate(&mut self, logged: Logged) -> Result<(), Found> {
-        self.disk.log.push(logged);
+        self.disk.log.push(Logged { time, written, results });
         let end = self.log_end();
         self.twin.apply_until(&self.disk.log, end)?;
         self.leader.apply_until(&self.disk.log, end)
@@ -500,12 +439,6 @@ fn start<D: Declaration>(
     }
 }
 
-/// Decodes an input into `event`, and returns it from there.
-fn decode_input<'e, D: Declaration>(event: &'e mut D::Event, bytes: &[u8]) -> Result<&'e D::Input, Found> {
-    decode("An input", bytes, || D::decode_input(event, bytes))?;
-    Ok(&*D::input(event))
-}
-
 fn decode_reply<D: Declaration>(bytes: &[u8]) -> Result<D::Reply, Found> {
     decode("A reply", bytes, || D::decode_reply(bytes))
 }
@@ -516,24 +449,6 @@ fn decode<T>(what: &str, bytes: &[u8], decode: impl FnOnce() -> Result<T, BoxErr
     decoded.map_err(|reason| {
         Found(Fault::Encoding, format!("{what} can't be decoded: {reason}\n  {}", show(bytes)))
     })
-}
-
-/// Fails unless a stored reply stays the same when it is decoded and encoded again. A retry gets the decoded
-/// form.
-fn check_stored_reply<D: Declaration>(stored: &[u8]) -> Result<(), Found> {
-    let reply = decode_reply::<D>(stored)?;
-    let mut buffer = EncodeBuffer::new();
-    let again = buffer.encode(&reply).unwrap_or_default();
-    if again == stored {
-        return Ok(());
-    }
-    let text = format!(
-        "A retry gets a different reply, because the reply changes when it is decoded.\n  first reply: {}\n  \
-         reply to the retry: {}",
-        show(stored),
-        show(again)
-    );
-    Err(Found(Fault::Encoding, text))
 }
 
 /// A simulated service with its types erased.
@@ -559,13 +474,57 @@ pub(super) trait Simulated {
 }
 
 impl<D: Declaration> Simulated for World<D> {
+    /// Runs one step of a case. Then logs what a leader writes by itself: the ends of the sessions that are
+    /// due, and the follow-up calls.
     fn step(&mut self, step: &Step, report: &mut Report) -> Result<(), Found> {
-        World::step(self, step, report)
+        let nanos = |millis: &u64| millis.saturating_mul(1_000_000);
+        match step {
+            Step::Call(input) => self.call(input, report)?,
+            Step::Client(client, caller) => {
+                self.current_client = Some((*client, caller.clone()));
+                self.connect_current_client(report)?;
+            }
+            Step::Read(client) => report.messages += self.clients.read(*client)?,
+            Step::Disconnect(client) => self.clients.disconnect(*client, self.clock),
+            Step::Leave(client) => self.clients.leave(*client),
+            Step::Retry(calls_ago) => self.check_retry(*calls_ago, report)?,
+            Step::Wait(millis) => self.wait_until(self.clock.saturating_add(nanos(millis)), report)?,
+            // Unlike in a wait, no timer fires on the way.
+            Step::Outage(millis) => self.clock = self.clock.saturating_add(nanos(millis)),
+            Step::Snapshot => self.take_snapshot(report)?,
+            Step::Crash(entries_to_repeat) => self.crash_leader(*entries_to_repeat, report)?,
+            Step::Follow => self.catch_up_standby()?,
+            Step::Failover(millis) => self.fail_over(nanos(millis), report)?,
+            Step::Deploy => self.deploy(report)?,
+            Step::Upgrade if self.version < self.old_build().map_or(self.max_version, |old| old.version) => {
+                self.version += 1;
+                self.append(Written::Version(self.version), self.clock)?;
+            }
+            // There is no version left to upgrade to, or the step concerns the network between the services,
+            // which `network.rs` simulates.
+            Step::Upgrade | Step::Service(_) | Step::Send(..) | Step::Arrive(_) => {}
+            Step::Pause => self.replay_after_pause()?,
+            Step::Clock => clock::check(&self.checks, &self.disk)?,
+            Step::Process => {
+                if let Some(process) = self.second_process {
+                    report.processes += u64::from(process.check(&self.checks, &self.disk)?);
+                }
+            }
+        }
+        self.close_due_sessions(report)?;
+        self.log_follow_ups(report)
     }
 
     fn finish(&mut self, report: &mut Report) -> Result<(), Found> {
         self.compare_states()?;
-        self.end_sessions(report)
+        let Some(grace_nanos) = self.grace_nanos else { return Ok(()) };
+        for client in self.clients.numbers() {
+            report.messages += self.clients.read(client)?;
+            self.clients.disconnect(client, self.clock);
+        }
+        self.clock = self.clock.saturating_add(grace_nanos);
+        self.close_due_sessions(report)?;
+        self.clients.check_all_closed()
     }
 
     fn channels(&self) -> &ChannelPorts {

@@ -113,16 +113,11 @@ impl CloneCost {
         let had_time_to_grow = now.busy > self.last_snapshot_usage.busy + MAX_PAUSE;
         let has_more_memory = now.resident_bytes > self.last_snapshot_usage.resident_bytes + MAX_GROWTH_BYTES;
         let may_have_grown = had_time_to_grow && has_more_memory;
-        self.is_last_size_too_slow() || may_have_grown
-    }
-
-    /// Whether cloning states of the last snapshot's size would pause the calls for too long.
-    fn is_last_size_too_slow(&self) -> bool {
-        match self.estimated_clone_seconds() {
+        let is_too_slow = match self.estimated_clone_seconds() {
             Some(seconds) => seconds > MAX_PAUSE.as_secs_f64(),
-            // Without an estimate, go by the clone of the initial state, and by the size alone.
             None => self.is_initial_clone_slow || self.last_snapshot_bytes > MAX_QUICK_CLONE_BYTES,
-        }
+        };
+        is_too_slow || may_have_grown
     }
 
     /// Scales the time of the last measured clone to the last snapshot's size. Returns `None` if no clone was

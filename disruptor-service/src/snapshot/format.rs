@@ -103,6 +103,22 @@ enum Part {
 }
 
 impl Snapshot {
+    /// Returns what a run starts from if it has no stored snapshot: the start of the log, without states.
+    pub(crate) fn empty() -> Self {
+        Self {
+            cursor: Cursor::START,
+            produced: Produced::NONE,
+            replies: Replies::default(),
+            states: Vec::new(),
+            manifest: None,
+            samples: Vec::new(),
+            clients: Vec::new(),
+            inherited: Identity::default(),
+            sessions: Vec::new(),
+            channels: SavedChannels::default(),
+        }
+    }
+
     /// Creates a snapshot without samples, clients, sessions or channels.
     pub(crate) fn new(
         cursor: Cursor,
@@ -113,18 +129,7 @@ impl Snapshot {
     ) -> Self {
         // An empty state belongs to a new stage that hasn't started.
         states.retain(|saved| !saved.bytes.is_empty());
-        Self {
-            cursor,
-            produced,
-            replies,
-            states,
-            manifest: Some(manifest.clone()),
-            samples: Vec::new(),
-            clients: Vec::new(),
-            inherited: Identity::default(),
-            sessions: Vec::new(),
-            channels: SavedChannels::default(),
-        }
+        Self { cursor, produced, replies, states, manifest: Some(manifest.clone()), ..Self::empty() }
     }
 
     /// Returns the key that sorts snapshots from old to new.
@@ -134,7 +139,17 @@ impl Snapshot {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let mut bytes = self.encode_head();
+        let Cursor { next, time, version } = self.cursor;
+        let Produced { count, last } = self.produced;
+        // Use `FORMAT` if possible, because a build that doesn't support channels rejects the other format.
+        let format = if self.channels.is_empty() { FORMAT } else { FORMAT_WITH_CHANNELS };
+        let mut bytes = format.to_le_bytes().to_vec();
+        bytes.extend(next.to_le_bytes());
+        bytes.extend(time.to_le_bytes());
+        bytes.extend(version.to_le_bytes());
+        bytes.extend(count.to_le_bytes());
+        bytes.extend(last.sequence.to_le_bytes());
+        bytes.extend(last.index.to_le_bytes());
         self.replies.encode(&mut bytes);
         bytes.extend((self.states.len() as u64).to_le_bytes());
         for saved in &self.states {
@@ -148,23 +163,6 @@ impl Snapshot {
         bytes
     }
 
-    /// Encodes the first fields: the format, the snapshot's place in the log (`cursor`), and how many outputs
-    /// the service has produced up to that place (`produced`).
-    fn encode_head(&self) -> Vec<u8> {
-        let Cursor { next, time, version } = self.cursor;
-        let Produced { count, last } = self.produced;
-        // Use `FORMAT` if possible, because a build that doesn't support channels rejects the other format.
-        let format = if self.channels.is_empty() { FORMAT } else { FORMAT_WITH_CHANNELS };
-        let mut bytes = format.to_le_bytes().to_vec();
-        bytes.extend(next.to_le_bytes());
-        bytes.extend(time.to_le_bytes());
-        bytes.extend(version.to_le_bytes());
-        bytes.extend(count.to_le_bytes());
-        bytes.extend(last.sequence.to_le_bytes());
-        bytes.extend(last.index.to_le_bytes());
-        bytes
-    }
-
     /// Encodes the parts that follow the states, up to the last one that has content.
     fn encode_optional_parts(&self, manifest: &Manifest, into: &mut Vec<u8>) {
         put_bytes(into, &manifest.encode());
@@ -174,7 +172,15 @@ impl Snapshot {
         }
         // The parts have no tags, and only their order identifies them. So an empty part is written too if a
         // later part has content.
-        let last_part = self.last_part_with_content();
+        let last_part = if !self.channels.is_empty() {
+            Part::Channels
+        } else if self.inherited != Identity::default() || !self.sessions.is_empty() {
+            Part::Sessions
+        } else if !self.clients.is_empty() {
+            Part::Clients
+        } else {
+            Part::Manifest
+        };
         if last_part >= Part::Clients {
             put_bytes(into, &self.clients);
         }
@@ -191,19 +197,7 @@ impl Snapshot {
         }
     }
 
-    fn last_part_with_content(&self) -> Part {
-        if !self.channels.is_empty() {
-            Part::Channels
-        } else if self.inherited != Identity::default() || !self.sessions.is_empty() {
-            Part::Sessions
-        } else if !self.clients.is_empty() {
-            Part::Clients
-        } else {
-            Part::Manifest
-        }
-    }
-
-    /// Decodes only the first fields of a snapshot, which `encode_head` has written. `Head::rest` holds the
+    /// Decodes only the first fields of a snapshot. `Head::rest` holds the
     /// remaining bytes.
     pub(crate) fn decode_head(bytes: &[u8]) -> Result<Head<'_>, Failure> {
         let read = || {
@@ -231,18 +225,7 @@ impl Snapshot {
         for _ in 0..fields.u64()? {
             states.push(Saved { stage: decode_text(&mut fields)?, bytes: fields.bytes()?.to_vec() });
         }
-        let mut snapshot = Self {
-            cursor,
-            produced,
-            replies,
-            states,
-            manifest: None,
-            samples: Vec::new(),
-            clients: Vec::new(),
-            inherited: Identity::default(),
-            sessions: Vec::new(),
-            channels: SavedChannels::default(),
-        };
+        let mut snapshot = Self { cursor, produced, replies, states, ..Self::empty() };
         snapshot.decode_optional_parts(fields)?;
         Some(snapshot)
     }

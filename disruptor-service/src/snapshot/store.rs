@@ -29,7 +29,7 @@ pub fn first_output(log: &Stream) -> Result<Sequence, Failure> {
     // A new replica must start from one of the two stored snapshots, and can only compute the outputs after
     // that snapshot. Prefer `older`, which yields more outputs, unless a reshard came after it.
     let produced = match usable_snapshots(log)?.as_slice() {
-        [_newest, older] if older.leads_to_current_states(states_moved_at) => older.produced,
+        [_newest, older] if older.recency.next >= states_moved_at => older.produced,
         [newest, ..] => newest.produced,
         [] => Produced::NONE,
     };
@@ -57,7 +57,8 @@ pub fn first_output_for(log: &Stream, needed: Sequence) -> Result<Sequence, Fail
     let states_moved_at = last_move_of_states(log)?;
     for snapshot in usable_snapshots(log)? {
         // The loop goes from new to old. If a reshard came after this snapshot, it also came after the rest.
-        if !snapshot.leads_to_current_states(states_moved_at) {
+        // A replay can't repeat a move of the states, so an earlier snapshot is of no use.
+        if snapshot.recency.next < states_moved_at {
             break;
         }
         let next_output = snapshot.produced.count as Sequence;
@@ -93,14 +94,6 @@ struct Candidate {
     produced: Produced,
     /// Where a reshard had last moved states to other workers, according to the snapshot.
     states_moved_at: Sequence,
-}
-
-impl Candidate {
-    /// Whether a replay from this snapshot leads to the current states. It doesn't if a reshard has moved
-    /// states to other workers after the snapshot's end.
-    fn leads_to_current_states(&self, states_moved_at: Sequence) -> bool {
-        self.recency.next >= states_moved_at
-    }
 }
 
 /// Returns the usable snapshots, the newest first. A snapshot is usable if its end lies within the log, so
@@ -152,12 +145,16 @@ impl Store {
 
     /// Stores a snapshot that ends at `next`, in place of the older of the two stored snapshots.
     pub(crate) fn save(&mut self, next: Sequence, bytes: &[u8]) -> Result<(), Failure> {
-        let previous = self.newest.or_else(|| self.read_newest());
+        // A snapshot with an unknown format counts as none, and may be overwritten. That is safe: with such a
+        // snapshot, the service runs only if the operator has set `ignore_snapshots`.
+        let previous = self.newest.or_else(|| {
+            usable_snapshots(&self.log)
+                .ok()?
+                .first()
+                .map(|it| Stored { note_index: it.note_index, next: it.recency.next })
+        });
         // `NOTES` names the two places for a snapshot. Use the place that doesn't hold `previous`.
-        let note_index = match previous {
-            Some(previous) => (previous.note_index + 1) % NOTES.len(),
-            None => 0,
-        };
+        let note_index = previous.map_or(0, |previous| (previous.note_index + 1) % NOTES.len());
         let saved = self.log.save_note(NOTES[note_index], bytes);
         if saved.is_ok() {
             self.newest = Some(Stored { note_index, next });
@@ -178,13 +175,5 @@ impl Store {
     /// Returns the position from which the stored snapshots need the log.
     pub(crate) fn hold(&self) -> Position {
         self.retention_hold.clone()
-    }
-
-    /// Finds the newest usable snapshot. Returns `None` if there is none, or if reading the snapshots fails.
-    fn read_newest(&self) -> Option<Stored> {
-        // A snapshot with an unknown format also gives `None`, and `save` may then overwrite it. That is
-        // safe: with such a snapshot, the service runs only if the operator has set `ignore_snapshots`.
-        let candidates = usable_snapshots(&self.log).ok()?;
-        candidates.first().map(|newest| Stored { note_index: newest.note_index, next: newest.recency.next })
     }
 }

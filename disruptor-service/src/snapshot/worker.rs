@@ -72,8 +72,7 @@ pub(crate) fn fingerprint(saved: &[u8]) -> u64 {
 pub(crate) fn check_unshared(initial: &impl State, initial_fingerprint: Option<u64>) -> Result<(), String> {
     let Some(expected) = initial_fingerprint else { return Ok(()) };
     // No call is ever handled on `initial`, so only shared data can have changed it.
-    let is_unchanged = save_unchecked(initial).is_ok_and(|saved| fingerprint(&saved) == expected);
-    if !is_unchanged {
+    if !save_unchecked(initial).is_ok_and(|saved| fingerprint(&saved) == expected) {
         return Err(
             "shares its state with the state's clones, so a snapshot can't freeze it; keep the data \
                     out of `Arc<Mutex<_>>`, or copy it in `clone`"

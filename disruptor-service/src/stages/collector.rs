@@ -6,7 +6,6 @@
 //! and only then may the messages to sessions follow. So whoever has a reply finds its outputs, and a query
 //! sees its call.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +28,7 @@ use crate::calls::clients::Clients;
 use crate::calls::gate::Gate;
 use crate::calls::pending::{Answer, Outcome};
 use crate::ring::large_slots::LargeSlots;
-use crate::ring::parts::Part;
+use crate::ring::parts::{CollectorPart, Part};
 use crate::ring::ports::Ports;
 use crate::stored::answered::{Answered, AnsweredFile};
 use crate::stored::codec::{encode_and_check_reply, encode_reply};
@@ -101,39 +100,6 @@ impl WorkerOutputs {
             std::mem::swap(&mut self.bytes, outputs);
         } else {
             self.bytes.append(outputs);
-        }
-    }
-}
-
-/// The fields of a collector that outputs go to, borrowed apart from `worker_outputs`.
-struct Recipients<'a, R> {
-    setup: &'a mut Setup<R>,
-    ports: &'a Ports,
-    hashes: &'a mut Hashes,
-    has_touched_sessions: &'a mut bool,
-    has_sent_to_service: &'a mut bool,
-}
-
-impl<R> Recipients<'_, R> {
-    /// Passes an output of the entry with this sequence and time to its recipient.
-    #[inline(always)]
-    fn deliver(&mut self, output: Output<'_>, sequence: Sequence, time: u64) {
-        match output.recipient {
-            Recipient::Stream(key) => self.setup.writer.add(output, key, time),
-            Recipient::Session(session) => {
-                lock(&self.ports.sessions).push(session, Stamp::new(sequence, time), output.payload);
-                *self.has_touched_sessions = true;
-            }
-            Recipient::Service(target) => {
-                let is_full = self.ports.channels.send(target, time, output.payload, self.setup.max_backlog);
-                // The supervisor makes the gate refuse clients' calls while a channel is full.
-                if is_full {
-                    self.ports.signals.supervisor.wake();
-                }
-                *self.has_sent_to_service = true;
-            }
-            // This output says that a handler has scheduled or cancelled a call. It is only hashed.
-            Recipient::Schedule => self.hashes.push_schedule(sequence, output.payload),
         }
     }
 }
@@ -251,15 +217,16 @@ impl<D: Declaration> Collector<D> {
     fn begin_batch(&mut self) {
         self.is_in_batch = true;
         self.ports.receive_from_stage_processes();
-        self.is_side_run = self.begin_batch_and_check_side_run();
+
+        // A live run never becomes a side run, so it needs no lock.
+        self.is_side_run = !self.ports.is_live.get() && self.ports.side_run.begin_batch();
         if self.is_side_run {
             // The main run answers the callers and writes the outputs.
             self.setup.writer.ignore_further_outputs();
         } else {
             // A handler in this batch may have scheduled a call. `gate` holds back the calls that arrive
             // after a scheduled call is due. So tell `gate` the due time before any caller gets its reply.
-            let first_scheduled_call_due = self.ports.first_scheduled_call_due();
-            self.setup.gate.take_callers(&mut self.callers, first_scheduled_call_due);
+            self.setup.gate.take_callers(&mut self.callers, self.ports.due().call);
         }
         // The log reuses the sequences of lost calls, so their callers would otherwise get the replies to
         // other calls.
@@ -302,18 +269,12 @@ impl<D: Declaration> Collector<D> {
         if let Some(reply) = reply
             && header.sequence >= self.first_awaited
         {
-            self.store_for_caller(header.sequence, reply);
+            match self.unsent_ranges.last_mut() {
+                Some(last) if last.end == header.sequence => last.end += 1,
+                _ => self.unsent_ranges.push(header.sequence..header.sequence + 1),
+            }
+            self.unsent_replies.push(reply.clone());
         }
-    }
-
-    /// Keeps a reply until `answer_callers` passes it on. Consecutive calls share one of `unsent_ranges`.
-    #[inline(always)]
-    fn store_for_caller(&mut self, sequence: Sequence, reply: &D::Reply) {
-        match self.unsent_ranges.last_mut() {
-            Some(last) if last.end == sequence => last.end += 1,
-            _ => self.unsent_ranges.push(sequence..sequence + 1),
-        }
-        self.unsent_replies.push(reply.clone());
     }
 
     /// Stores the reply to a call that came over a connection, so that the client can get it after it
@@ -375,8 +336,11 @@ impl<D: Declaration> Collector<D> {
     /// Passes the entry's outputs to their recipients, and stores one hash over its reply and outputs.
     #[inline(always)]
     fn finish_entry(&mut self, &Header { sequence, time, .. }: &Header, reply_hash: u64) {
-        let has_outputs = self.next_entry_with_outputs <= sequence;
-        let hash = if has_outputs { self.collect_outputs(sequence, time, reply_hash) } else { reply_hash };
+        let hash = if self.next_entry_with_outputs <= sequence {
+            self.collect_outputs(sequence, time, reply_hash)
+        } else {
+            reply_hash
+        };
         self.hashes.push(sequence, hash);
         self.time = time;
     }
@@ -385,8 +349,6 @@ impl<D: Declaration> Collector<D> {
     /// mixed in.
     #[inline(never)]
     fn collect_outputs(&mut self, sequence: Sequence, time: u64, mut hash: u64) -> u64 {
-        let Self { setup, ports, hashes, has_touched_sessions, has_sent_to_service, .. } = self;
-        let mut recipients = Recipients { setup, ports, hashes, has_touched_sessions, has_sent_to_service };
         self.next_entry_with_outputs = Sequence::MAX;
         // Visit the workers in a fixed order, so that every replay writes the outputs in the same order.
         for of_worker in &mut self.worker_outputs {
@@ -400,7 +362,24 @@ impl<D: Declaration> Collector<D> {
                 if output.recipient != Recipient::Schedule {
                     hash = hashes::add(hash, &of_worker.uncollected()[..length]);
                 }
-                recipients.deliver(output, sequence, time);
+                match output.recipient {
+                    Recipient::Stream(key) => self.setup.writer.add(output, key, time),
+                    Recipient::Session(session) => {
+                        lock(&self.ports.sessions).push(session, Stamp::new(sequence, time), output.payload);
+                        self.has_touched_sessions = true;
+                    }
+                    Recipient::Service(target) => {
+                        let is_full =
+                            self.ports.channels.send(target, time, output.payload, self.setup.max_backlog);
+                        // The supervisor makes the gate refuse clients' calls while a channel is full.
+                        if is_full {
+                            self.ports.signals.supervisor.wake();
+                        }
+                        self.has_sent_to_service = true;
+                    }
+                    // This output says that a handler has scheduled or cancelled a call. It is only hashed.
+                    Recipient::Schedule => self.hashes.push_schedule(sequence, output.payload),
+                }
                 of_worker.offset += length;
             }
         }
@@ -448,44 +427,28 @@ impl<D: Declaration> Collector<D> {
     /// Handles the `Entry::Hashes` at this sequence, which holds the leader's hashes of earlier entries.
     /// Fails if this replica has diverged in those entries, unless the operator has accepted that.
     fn verify_hashes(&mut self, sequence: Sequence) -> Result<(), Failure> {
-        let comparison = self.compare_with_leader(sequence);
+        // The slot doesn't hold the hashes. They wait in `hash_records`, in the order of the log.
+        let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
+        let comparison = self
+            .hashes
+            .verify(sequence, HashRecord { bytes: &record.bytes, schedule_hash: record.schedule_hash });
         // `first_uncovered` is now just after the compared entries, even if the comparison has failed.
-        let first_uncompared = self.hashes.first_uncovered();
         // `writer` lists the entries whose outputs in this run differ from those that an earlier run has
         // stored. Remove the compared entries from that list: `comparison` tells whether this run is right.
-        let mismatches = self.setup.writer.take_mismatches_before(first_uncompared);
+        let mismatches = self.setup.writer.take_mismatches_before(self.hashes.first_uncovered());
         let is_divergence_accepted = sequence < self.setup.accepted_below;
         if !is_divergence_accepted {
             comparison?;
         }
         // Even if this run is right, the stored outputs must not result from a skipped call.
-        self.check_skipped_calls(&mismatches)
-    }
-
-    /// Fails if this replica's hashes differ from the leader's hashes that were logged at `sequence`. Either
-    /// way, this replica then forgets the hashes that it has compared.
-    fn compare_with_leader(&mut self, sequence: Sequence) -> Result<(), Failure> {
-        // The slot doesn't hold the hashes. They wait in `hash_records`, in the order of the log.
-        let record = lock(&self.ports.hash_records).pop_front().unwrap_or_default();
-        self.hashes.verify(sequence, HashRecord { bytes: &record.bytes, schedule_hash: record.schedule_hash })
-    }
-
-    /// Fails if this replica may have stored outputs that result from a skipped call. `mismatches` are the
-    /// entries whose stored outputs differ from the ones that this run has computed.
-    fn check_skipped_calls(&self, mismatches: &BTreeSet<Sequence>) -> Result<(), Failure> {
-        let Some(skip) = self.first_relevant_skip() else { return Ok(()) };
+        // Below `accepted_below`, an operator has accepted a divergence.
+        let from = self.setup.first.max(self.setup.accepted_below);
+        let Some(skip) = self.setup.skipped.iter().copied().find(|skip| *skip >= from) else { return Ok(()) };
         // An earlier run may have handled the call at `skip` before it learned that the call is skipped. So a
         // mismatch at or after `skip` may be a wrong output that the earlier run has stored.
         let Some(mismatch) = mismatches.range(skip..).next() else { return Ok(()) };
         let reason = "this replica has stored outputs that result from a call that the leader has skipped";
         Err(Failure::new(FailureKind::Diverged, reason).at(*mismatch))
-    }
-
-    /// Returns the sequence of the first skipped call. Ignores the calls before this run's `first` entry, and
-    /// those below `accepted_below`, where an operator has accepted a divergence.
-    fn first_relevant_skip(&self) -> Option<Sequence> {
-        let from = self.setup.first.max(self.setup.accepted_below);
-        self.setup.skipped.iter().copied().find(|skip| *skip >= from)
     }
 
     /// Publishes the pending outputs. Then sends the collector's state to the thread that writes snapshots.
@@ -503,7 +466,7 @@ impl<D: Declaration> Collector<D> {
         let clients = self.setup.clients.clone();
         let replies = self.setup.replies.clone();
         let sessions = Box::new(lock(&self.ports.sessions).clone());
-        self.ports.send_snapshot_part(Part::Collector {
+        self.ports.send_snapshot_part(Part::Collector(CollectorPart {
             replies,
             encode_clients: Box::new(move || Ok(clients.encode())),
             sessions,
@@ -511,7 +474,7 @@ impl<D: Declaration> Collector<D> {
             produced: self.setup.writer.produced,
             receipt: self.setup.writer.receipt.clone(),
             digest: self.hashes.digest,
-        });
+        }));
         Ok(())
     }
 
@@ -525,7 +488,13 @@ impl<D: Declaration> Collector<D> {
         self.flush_outputs()?;
         self.answer_retries_and_connects(next);
         self.setup.replies.forget_before(next - self.setup.reply_window);
-        self.limit_memory();
+        // The limits apply after the retries are answered, so that a retry in the batch of its call
+        // gets the reply.
+        let Setup { memory, replies, clients, .. } = &mut self.setup;
+        memory.limit_replies(replies);
+        memory.limit_clients(clients, self.time);
+        let (count, bytes) = (std::mem::take(&mut self.reply_count), std::mem::take(&mut self.reply_bytes));
+        self.ports.signals.note_replies(count, bytes);
         if self.ports.is_live.get() {
             self.record_hashes();
         }
@@ -543,16 +512,6 @@ impl<D: Declaration> Collector<D> {
             self.ports.channels.changed.notify(usize::MAX);
         }
         Ok(())
-    }
-
-    /// Call this after the retries are answered, so that a retry in the batch of its call gets the reply.
-    #[inline]
-    fn limit_memory(&mut self) {
-        let Setup { memory, replies, clients, .. } = &mut self.setup;
-        memory.limit_replies(replies);
-        memory.limit_clients(clients, self.time);
-        let (count, bytes) = (std::mem::take(&mut self.reply_count), std::mem::take(&mut self.reply_bytes));
-        self.ports.signals.note_replies(count, bytes);
     }
 
     /// Records the results that the leader is about to reveal, so that no other build can replace them or
@@ -614,8 +573,7 @@ impl<D: Declaration> Collector<D> {
             // A client that reconnects may send its unanswered calls again. `resumed` has the stored replies
             // to those calls.
             let resumed = self.setup.clients.resume(client, since, next);
-            let last_processed = next - 1;
-            promise.complete(resumed.map(|resumed| Answer::new(last_processed, resumed)));
+            promise.complete(resumed.map(|resumed| Answer::new(next - 1, resumed)));
         }
     }
 
@@ -632,16 +590,6 @@ impl<D: Declaration> Collector<D> {
         ports.calls_and_ticks.set(self.calls_and_ticks);
         ports.output_count.set(self.setup.writer.produced.count as i64);
         ports.version.set(version.into());
-        self.publish_position(next);
-        let has_reached_awaited_entry = next >= ports.wake_at_sequence.get();
-        if has_reached_awaited_entry || self.calls_and_ticks >= ports.wake_at_calls_and_ticks.get() {
-            ports.signals.supervisor.wake();
-        }
-    }
-
-    /// Stores `next`, the sequence below which this run has processed every entry, and wakes waiting threads.
-    #[inline]
-    fn publish_position(&self, next: Sequence) {
         if self.is_side_run {
             // `gate` holds the main run's position, so a side run must not call `set_processed`.
             self.note_end_of_batch(next);
@@ -652,17 +600,10 @@ impl<D: Declaration> Collector<D> {
             self.setup.gate.set_processed(next);
             self.note_end_of_batch(next);
         }
-    }
-
-    /// Notes that a batch begins, and returns true in a side run. The answer stays valid until the batch
-    /// ends.
-    #[inline]
-    fn begin_batch_and_check_side_run(&self) -> bool {
-        if self.ports.is_live.get() {
-            // A live run never becomes a side run.
-            return false;
+        if next >= ports.wake_at_sequence.get() || self.calls_and_ticks >= ports.wake_at_calls_and_ticks.get()
+        {
+            ports.signals.supervisor.wake();
         }
-        self.ports.side_run.begin_batch()
     }
 
     /// Notes that a batch has ended, and that every entry below `next` is processed.
@@ -694,8 +635,7 @@ impl<D: Declaration> Collector<D> {
 
     /// Publishes the collected outputs to the output stream, without waiting for the disk.
     fn flush_outputs(&mut self) -> Result<(), Failure> {
-        let has_published_any = self.setup.writer.flush()?;
-        if has_published_any {
+        if self.setup.writer.flush()? {
             // The supervisor watches this receipt, and fails the run if a disk failure loses the outputs.
             lock(&self.ports.last_output_receipt).clone_from(&self.setup.writer.receipt);
         }
@@ -712,14 +652,11 @@ impl<D: Declaration> Collector<D> {
     /// as fill whole records. If the log has no room, this is retried after the next batch.
     fn record_hashes(&mut self) {
         if self.ports.must_log_all_hashes.get() {
-            let min_entries = 1;
-            let has_written_all = self.write_hash_records(min_entries);
-            if has_written_all {
+            if self.write_hash_records(1) {
                 self.ports.must_log_all_hashes.set(false);
             }
         } else {
-            let min_entries = self.max_record_entries();
-            self.write_hash_records(min_entries);
+            self.write_hash_records(self.max_record_entries());
         }
     }
 
@@ -733,8 +670,7 @@ impl<D: Declaration> Collector<D> {
                 let appended = gate.append(Entry::Hashes(record));
                 appended.map(|receipt| self.last_record = Some(receipt)).is_ok()
             };
-            let is_written = self.hashes.write_next(max_entries, append);
-            if !is_written {
+            if !self.hashes.write_next(max_entries, append) {
                 return false;
             }
         }

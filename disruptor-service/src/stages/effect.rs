@@ -53,7 +53,7 @@ struct Acting {
 /// service could wait forever.
 pub(crate) fn first_slot_held_by_own_effect(signals: &Arc<Signals>) -> Option<Sequence> {
     let acting = ACTING.get();
-    if acting.service == Arc::as_ptr(signals).addr() { Some(acting.first_unreleased) } else { None }
+    (acting.service == Arc::as_ptr(signals).addr()).then_some(acting.first_unreleased)
 }
 
 /// Runs a stage with an effect.
@@ -119,7 +119,8 @@ impl<D: Declaration> Effect<D> {
         if self.has_handled(header.sequence) {
             return Ok(());
         }
-        if self.has_lease_expired() {
+        // Another replica may lead by now. Without a cluster, this reads no clock.
+        if self.lease.is_some() && self.lease_end.is_none_or(|end| Instant::now() >= end) {
             self.wait_for_lease()?;
         }
         // While this stage is stuck in its handler, the service can end this run of its stages and start
@@ -139,12 +140,6 @@ impl<D: Declaration> Effect<D> {
     #[inline(always)]
     fn has_handled(&self, sequence: Sequence) -> bool {
         sequence < self.handled_below
-    }
-
-    /// Whether another replica may lead by now. Without a cluster, this reads no clock.
-    #[inline(always)]
-    fn has_lease_expired(&self) -> bool {
-        self.lease.is_some() && self.lease_end.is_none_or(|end| Instant::now() >= end)
     }
 
     /// Blocks until the cluster confirms that this replica leads. Fails if the run stops first, which leaves
@@ -194,16 +189,19 @@ impl<D: Declaration> Effect<D> {
         header: &Header,
         handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
     ) -> HandlerResult {
-        let outcome = self.run_guarded(header, handler);
+        let service = Arc::as_ptr(&self.ports.signals).addr();
+        // A blocking call from the handler to its own service could wait forever. Mark this thread in
+        // `ACTING`, so that the service can detect such a call.
+        let outer = ACTING.replace(Acting { service, first_unreleased: self.first_unreleased });
+        let timed_handler = || self.stopwatch.time(header, || handler(&mut self.follow_up)).into_result();
+        let outcome = self.guard.run(header.sequence, FailureKind::Effect, timed_handler);
+        ACTING.set(outer);
         // This is set if the handler has made a follow-up call that can't be stored. Take it before any
         // return, so that it can't be blamed on a later call.
         let follow_up_error = self.follow_up.error.take();
-        let returned = match outcome {
-            Ok(returned) => returned,
-            // The handler has panicked, or wasn't allowed to run. `stop` stops the service, whatever the
-            // stage's `on_error` policy is.
-            Err(reason) => return Err(stop(&self.ports, self.failure(header, &reason))),
-        };
+        // If the handler has panicked, or wasn't allowed to run, `stop` stops the service, whatever the
+        // stage's `on_error` policy is.
+        let returned = outcome.map_err(|reason| stop(&self.ports, self.failure(header, &reason)))?;
         if let Err(error) = returned {
             self.record_error(header, &error);
             return Err(error);
@@ -213,24 +211,6 @@ impl<D: Declaration> Effect<D> {
             Some(reason) => Err(stop(&self.ports, self.failure(header, &reason))),
             None => Ok(()),
         }
-    }
-
-    /// Calls the handler, and returns the handler's own result in `Ok`. Returns `Err` with a reason if the
-    /// handler panics, or if `guard` doesn't let it run.
-    #[inline(always)]
-    fn run_guarded<R: Returns>(
-        &mut self,
-        header: &Header,
-        handler: impl FnOnce(&mut FollowUp<D::Input>) -> R,
-    ) -> Result<HandlerResult, String> {
-        let service = Arc::as_ptr(&self.ports.signals).addr();
-        // A blocking call from the handler to its own service could wait forever. Mark this thread in
-        // `ACTING`, so that the service can detect such a call.
-        let outer = ACTING.replace(Acting { service, first_unreleased: self.first_unreleased });
-        let timed_handler = || self.stopwatch.time(header, || handler(&mut self.follow_up)).into_result();
-        let outcome = self.guard.run(header.sequence, FailureKind::Effect, timed_handler);
-        ACTING.set(outer);
-        outcome
     }
 
     /// Records an error that the handler has returned, and discards the follow-up calls of that attempt.
@@ -299,7 +279,7 @@ impl<D: Declaration> Effect<D> {
     /// Handles a slot without a call. If the slot is a snapshot, this adds the effect's part to it.
     #[inline(never)]
     fn handle_other(&mut self, header: &Header) -> HandlerResult {
-        if !self.has_handled(header.sequence) && self.is_live_or_side_run() {
+        if !self.has_handled(header.sequence) && (self.ports.is_live.get() || self.ports.is_side_run()) {
             // Count the slot as handled, so that an idle effect doesn't look stuck.
             self.advance(header.sequence + 1);
         }
@@ -310,10 +290,6 @@ impl<D: Declaration> Effect<D> {
             self.ports.send_snapshot_part(part);
         }
         Ok(())
-    }
-
-    fn is_live_or_side_run(&self) -> bool {
-        self.ports.is_live.get() || self.ports.is_side_run()
     }
 
     /// Moves the effect's position to `next`, in memory only. During an unfinished batch the position stays,

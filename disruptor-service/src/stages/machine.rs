@@ -14,7 +14,7 @@ use crate::base::identity::Identity;
 use crate::base::slot::{Header, Slot};
 use crate::base::stamp::Stamp;
 use crate::base::sync::{catch_panic, lock};
-use crate::channels::{ChannelPorts, SavedChannels};
+use crate::channels::ChannelPorts;
 use crate::config::Config;
 use crate::handler::state::State;
 use crate::ring::effect_port::EffectPort;
@@ -27,7 +27,7 @@ use crate::sessions::Sessions;
 use crate::snapshot::{Saved, Snapshot};
 use crate::stored::codec::{encode_and_check_reply, encode_reply};
 use crate::stored::contract::INPUT;
-use crate::stored::cursor::Cursor;
+
 use crate::stored::decisions::Decisions;
 use crate::stored::effect_names::origin_of;
 use crate::stored::entry::{Entry, Origin, OwnCall};
@@ -86,40 +86,6 @@ impl Results {
     pub(crate) fn hash(&self) -> u64 {
         let reply = self.reply.as_ref().map_or(0, |reply| hashes::of(reply));
         self.outputs().fold(reply, |hash, (_, encoded)| hashes::add(hash, encoded))
-    }
-}
-
-/// The parts of a snapshot that a machine starts from.
-struct Loaded {
-    sessions: Sessions,
-    channels: SavedChannels,
-    cursor: Cursor,
-    /// The caller and the session that the next call inherits, if the snapshot was taken between calls that a
-    /// client sent together.
-    inherited: Identity,
-    states: Vec<Saved>,
-}
-
-impl Loaded {
-    /// Returns the parts for the start of the log.
-    fn empty() -> Self {
-        Self {
-            sessions: Sessions::default(),
-            channels: SavedChannels::default(),
-            cursor: Cursor::START,
-            inherited: Identity::default(),
-            states: Vec::new(),
-        }
-    }
-
-    fn of(snapshot: Snapshot) -> Result<Self, Failure> {
-        Ok(Self {
-            sessions: snapshot.sessions()?,
-            channels: snapshot.channels,
-            cursor: snapshot.cursor,
-            inherited: snapshot.inherited,
-            states: snapshot.states,
-        })
     }
 }
 
@@ -195,10 +161,7 @@ impl<D: Declaration> Machine<D> {
             checks_fields: false,
         };
         let others = (0..D::STAGES.len()).filter(|stage| !stages.contains(stage)).collect();
-        match catch_panic(|| Self::wire(recipe, &Config::default(), None, basis, others)) {
-            Ok(Ok(machine)) => Some(machine),
-            Ok(Err(_)) | Err(_) => None,
-        }
+        catch_panic(|| Self::wire(recipe, &Config::default(), None, basis, others)).ok()?.ok()
     }
 
     /// Creates the stages, apart from those whose indices are in `left_out`, and loads the snapshot into
@@ -210,15 +173,12 @@ impl<D: Declaration> Machine<D> {
         basis: Basis,
         left_out: Vec<usize>,
     ) -> Result<Self, Failure> {
-        let loaded = match snapshot {
-            Some(snapshot) => Loaded::of(snapshot)?,
-            None => Loaded::empty(),
-        };
+        let loaded = snapshot.unwrap_or_else(Snapshot::empty);
 
         // A machine has no disk, so its effects store no positions.
         let effects = EffectPort::unstored::<D>();
         let (sender, parts) = channel();
-        let ports = Arc::new(Ports::new::<D>(effects, loaded.sessions, Arc::default(), sender));
+        let ports = Arc::new(Ports::new::<D>(effects, loaded.sessions()?, Arc::default(), sender));
         ports.channels.restore(loaded.channels, config.targets::<D>());
 
         let skipped = basis.decisions.skipped_inputs();
@@ -232,7 +192,7 @@ impl<D: Declaration> Machine<D> {
         let mut wiring = Wiring::new(Arc::clone(&ports), basis, loaded.states, config);
         // Leave these stages out by treating them as stages that another process runs.
         wiring.stages_elsewhere = left_out;
-        let inline = recipe.inline(&mut wiring)?;
+        let inline = (recipe.inline)(&mut wiring)?;
         let slot = Slot::new(D::event());
         let buffer = EncodeBuffer::new();
         Ok(Self { ports, parts, inline, slot, sequencer, buffer, manifest, schedule_changes: Vec::new() })
@@ -241,7 +201,9 @@ impl<D: Declaration> Machine<D> {
     /// Returns the stage's name and the worker's index for each stateful worker that gets this input. The
     /// result is empty if the input can't be decoded, or if a stage fails. `self` must come from `router`.
     pub(crate) fn route(&mut self, input: &[u8]) -> Vec<(&'static str, u32)> {
-        let has_failed = self.run_call(input).is_err();
+        let call = Entry::Call { input, has_id: false, origin: Origin::Client, caller: None };
+        let has_failed =
+            self.sequencer.fill(&mut self.slot, Stamp::new(0, 0), call).is_err() || self.run_slot().is_err();
         let mut reached = Vec::new();
         for port in &self.ports.workers {
             // `set` clears the flag for the next call, and returns its old value.
@@ -251,13 +213,6 @@ impl<D: Declaration> Machine<D> {
             }
         }
         reached
-    }
-
-    /// Runs an input through a router's stages, as a client's call with the sequence 0.
-    fn run_call(&mut self, input: &[u8]) -> Result<(), Failure> {
-        let call = Entry::Call { input, has_id: false, origin: Origin::Client, caller: None };
-        self.sequencer.fill(&mut self.slot, Stamp::new(0, 0), call)?;
-        self.run_slot()
     }
 
     pub(crate) fn next_sequence(&self) -> Sequence {
@@ -342,33 +297,11 @@ impl<D: Declaration> Machine<D> {
     /// Collects what the stages have produced for the current entry. The outputs and messages go to
     /// `results`, and the changes to the scheduled calls go to `schedule_changes`.
     fn collect_outputs(&mut self, results: &mut Results) {
-        let produced = self.take_outputs();
-        let mut sessions = lock(&self.ports.sessions);
-        self.update_sessions_and_channels(&mut sessions);
-        self.schedule_changes.clear();
-        for (output, encoded) in produced.outputs() {
-            if matches!(output.recipient, Recipient::Schedule) {
-                self.schedule_changes.push(output.payload.to_vec());
-            } else {
-                self.send_if_message(&output, &mut sessions);
-                results.outputs.extend_from_slice(encoded);
-            }
-        }
-        // The sessions' clients may now read the messages up to and including this entry's.
-        sessions.release(self.slot.header.sequence + 1);
-    }
-
-    /// Takes everything that the workers have produced, in the order of the workers.
-    fn take_outputs(&self) -> Results {
         let mut produced = Results::default();
         for port in &self.ports.workers {
             produced.outputs.append(&mut lock(&port.outputs));
         }
-        produced
-    }
-
-    /// Applies the change that the sequencer has queued for the current entry, if any.
-    fn update_sessions_and_channels(&self, sessions: &mut Sessions) {
+        let mut sessions = lock(&self.ports.sessions);
         let header = &self.slot.header;
         if header.has(Header::CHANGES_SESSIONS) {
             sessions.apply(header.stamp());
@@ -376,20 +309,24 @@ impl<D: Declaration> Machine<D> {
         if header.has(Header::DELIVERY) {
             self.ports.channels.apply_delivery();
         }
-    }
-
-    /// Queues an output for its recipient, if that is a session or another service.
-    fn send_if_message(&self, output: &Output<'_>, sessions: &mut Sessions) {
-        let header = &self.slot.header;
-        match output.recipient {
-            Recipient::Session(session) => sessions.push(session, header.stamp(), output.payload),
-            Recipient::Service(target) => {
-                // `max_backlog` affects only the result of `send` (whether the outbox is full), unused here.
-                let max_backlog = usize::MAX;
-                self.ports.channels.send(target, header.time, output.payload, max_backlog);
+        self.schedule_changes.clear();
+        for (output, encoded) in produced.outputs() {
+            match output.recipient {
+                Recipient::Schedule => {
+                    self.schedule_changes.push(output.payload.to_vec());
+                    continue;
+                }
+                Recipient::Session(session) => sessions.push(session, header.stamp(), output.payload),
+                // The backlog's limit affects only the result, which says whether the outbox is full.
+                Recipient::Service(target) => {
+                    _ = self.ports.channels.send(target, header.time, output.payload, usize::MAX)
+                }
+                Recipient::Stream(_) => {}
             }
-            Recipient::Stream(_) | Recipient::Schedule => {}
+            results.outputs.extend_from_slice(encoded);
         }
+        // The sessions' clients may now read the messages up to and including this entry's.
+        sessions.release(header.sequence + 1);
     }
 
     /// Runs the slot through all stages.
@@ -476,27 +413,17 @@ fn run_query(port: &Port, query: Query) {
 /// Shows bytes as text if they are plain text, and otherwise in hexadecimal with the prefix `0x`.
 pub(crate) fn show(bytes: &[u8]) -> String {
     match str::from_utf8(bytes) {
-        Ok(text) if is_plain_text(text) => text.into(),
+        Ok(text) if !text.starts_with("0x") && text.trim() == text && !text.contains(char::is_control) => {
+            text.into()
+        }
         _ => bytes.iter().fold("0x".to_owned(), |text, byte| text + &format!("{byte:02x}")),
     }
-}
-
-/// Whether a text can be shown as it is, without being misread.
-fn is_plain_text(text: &str) -> bool {
-    let looks_hexadecimal = text.starts_with("0x");
-    let has_outer_whitespace = text.trim() != text;
-    !looks_hexadecimal && !has_outer_whitespace && !text.contains(char::is_control)
 }
 
 /// Reverses [`show`]: decodes hexadecimal digits after `0x`, and takes any other text as it is.
 pub(crate) fn parse_shown(text: &str) -> Option<Vec<u8>> {
     let Some(digits) = text.strip_prefix("0x") else { return Some(text.into()) };
-    let mut bytes = Vec::new();
-    for start in (0..digits.len()).step_by(2) {
-        let two_digits = digits.get(start..start + 2)?;
-        bytes.push(u8::from_str_radix(two_digits, 16).ok()?);
-    }
-    Some(bytes)
+    (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
 }
 
 pub(crate) fn show_all(values: &[Vec<u8>]) -> String {

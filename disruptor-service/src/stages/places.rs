@@ -9,15 +9,10 @@ use crate::config::Config;
 
 /// Which stages this process could run.
 pub struct Places {
-    stages: Vec<Place>,
+    /// For each stage: whether this process has its handler, and the thread that runs it.
+    stages: Vec<(bool, usize)>,
     /// Whether processes can share the events, or `None` in a build without the feature `processes`.
     is_shareable: Option<bool>,
-}
-
-struct Place {
-    has_handler: bool,
-    /// The first stage on the same thread.
-    thread: usize,
 }
 
 impl Places {
@@ -28,7 +23,6 @@ impl Places {
     /// feature `processes`.
     #[must_use]
     pub fn new(stages: Vec<(bool, usize)>, is_shareable: Option<bool>) -> Self {
-        let stages = stages.into_iter().map(|(has_handler, thread)| Place { has_handler, thread }).collect();
         Self { stages, is_shareable }
     }
 
@@ -67,10 +61,10 @@ impl Places {
     /// Returns the first stage that shares a thread with `stage`, but can't run in this process. The result
     /// may be `stage` itself.
     fn find_obstacle(&self, stage: usize, stages: &[StageInfo], config: &Config) -> Option<usize> {
-        let thread = self.stages[stage].thread;
-        let shares_thread = |other: usize| self.stages[other].thread == thread;
-        let may_run = |other: usize| self.stages[other].has_handler && is_selected(&stages[other], config);
-        (0..stages.len()).find(|&other| shares_thread(other) && !may_run(other))
+        let (_, own_thread) = self.stages[stage];
+        self.stages.iter().zip(stages).position(|(&(has_handler, thread), info)| {
+            thread == own_thread && !(has_handler && is_selected(info, config))
+        })
     }
 
     /// Fails unless the ring's events can be put in memory that several processes share.

@@ -92,9 +92,8 @@ impl<S: State> Stateful<S> {
 
     #[inline(always)]
     fn is_timer_due(&self, header: &Header) -> bool {
-        let first_due = self.context.timers.first_due().of_any_kind();
         // Some slots hold no entry of the log. A replay wouldn't see them, so they must not fire timers.
-        header.time >= first_due && header.has(Header::ENTRY)
+        header.time >= self.context.timers.first_due().of_any_kind() && header.has(Header::ENTRY)
     }
 
     /// Runs the stage's handler for a call, and publishes the outputs and timers that it has produced. An
@@ -144,8 +143,7 @@ impl<S: State> Stateful<S> {
         let batch_nanos = i64::try_from(self.unparked_at.elapsed().as_nanos()).unwrap_or(i64::MAX);
         port.busy_nanos.set(port.busy_nanos.get().saturating_add(batch_nanos));
         port.query_desk.park(state, sequence);
-        let was_last_slot_a_call = self.context.header.is_call();
-        if was_last_slot_a_call {
+        if self.context.header.is_call() {
             self.watch_for_shared_data();
         }
     }
@@ -167,11 +165,7 @@ impl<S: State> Stateful<S> {
         // If the snapshots' thread holds the lock, that thread makes the same check itself.
         let Ok(initial) = self.initial.try_lock() else { return };
         let check = || check_unshared(&*initial, self.initial_fingerprint);
-        let may_share_data = match self.guard.run_snapshot_code(check) {
-            Ok(checked) => checked.is_err(),
-            Err(_could_not_check) => true,
-        };
-        if may_share_data {
+        if self.guard.run_snapshot_code(check).flatten().is_err() {
             lock(&self.ports.clone_cost).forbid_replays();
         }
     }
@@ -206,7 +200,12 @@ impl<S: State> Stateful<S> {
     fn advance_time_and_timers(&mut self, state: &mut S) -> HandlerResult {
         let own_call_due = self.remove_timer_of_own_call();
         let entry_time = self.context.header.time;
-        self.advance_time(entry_time, own_call_due);
+        let mut time = self.reachable_time(entry_time).max(self.context.timers.time_floor);
+        if let Some(due) = own_call_due {
+            time = time.max(due);
+        }
+        self.context.header.time = time;
+        self.context.timers.time_floor = time;
         while let Some(timer) = self.pop_due_timer(entry_time, own_call_due) {
             self.fire_timer(state, timer)?;
         }
@@ -217,31 +216,13 @@ impl<S: State> Stateful<S> {
         self.publish_changes(FailureKind::Input)
     }
 
-    /// Sets the time that this worker's handlers see for the current entry. If the entry is a call that this
-    /// worker has scheduled, `own_call_due` is the call's due time.
-    #[inline]
-    fn advance_time(&mut self, entry_time: u64, own_call_due: Option<u64>) {
-        let previous_time = self.context.timers.time_floor;
-        let mut time = self.reachable_time(entry_time).max(previous_time);
-        if let Some(due) = own_call_due {
-            time = time.max(due);
-        }
-        self.context.header.time = time;
-        self.context.timers.time_floor = time;
-    }
-
     /// Removes and returns the next timer for which `on_timer` must be called before the current entry. If
     /// the entry is a call that this worker has scheduled, `own_call_due` is the call's due time.
     #[inline]
     fn pop_due_timer(&mut self, entry_time: u64, own_call_due: Option<u64>) -> Option<Timer> {
-        let until = match own_call_due {
-            // Only the timers that are due by then come before the call.
-            Some(due) => due,
-            // This limit depends on the scheduled calls, which `on_timer` may change. So compute it each
-            // time.
-            None => self.reachable_time(entry_time),
-        };
-        self.context.timers.pop_due_plain(until)
+        // Only the timers that are due by `own_call_due` come before that call. The other limit depends on
+        // the scheduled calls, which `on_timer` may change, so compute it each time.
+        self.context.timers.pop_due_plain(own_call_due.unwrap_or_else(|| self.reachable_time(entry_time)))
     }
 
     /// Returns how far this worker's time may advance: to `entry_time`, but only to just before its first
@@ -252,8 +233,7 @@ impl<S: State> Stateful<S> {
     /// timer.
     #[inline]
     fn reachable_time(&self, entry_time: u64) -> u64 {
-        let first_call_due = self.context.timers.first_due().call;
-        let just_before_call = first_call_due - 1;
+        let just_before_call = self.context.timers.first_due().call - 1;
         entry_time.min(just_before_call)
     }
 
@@ -292,8 +272,7 @@ impl<S: State> Stateful<S> {
         let Context { timers, seed, .. } = &self.context;
         if let Some((Timer { id, .. }, _)) = timers.calls().next() {
             // Workers may use the same ids. The XOR with this worker's `seed` tells their timers apart.
-            let mixed_id = id ^ seed;
-            self.ports.workers[self.port].first_call_timer.set(mixed_id.cast_signed());
+            self.ports.workers[self.port].first_call_timer.set((id ^ seed).cast_signed());
         }
         self.ports.set_timers(self.port, timers.first_due(), timers.len());
     }
@@ -362,8 +341,7 @@ impl<S: State> Stateful<S> {
         );
         // Releases up to bfcde3e allowed unhandled timers. So stop only if no entry of the log is from such a
         // release.
-        let is_whole_log_strict = header.has(Header::ALL_STRICT);
-        if is_whole_log_strict {
+        if header.has(Header::ALL_STRICT) {
             return Err(stop(&self.ports, self.failure(kind, reason)));
         }
         // The service was upgraded from such a release. Go on, and warn only about entries since the upgrade.
@@ -389,8 +367,7 @@ impl<S: State> Stateful<S> {
         }
         if header.has(Header::ASKS_FOR_CALLS) {
             let until = header.timer;
-            let first_call_due = self.context.timers.first_due().call;
-            if first_call_due <= until {
+            if self.context.timers.first_due().call <= until {
                 self.offer_calls(until);
             }
         }
@@ -421,8 +398,11 @@ impl<S: State> Stateful<S> {
     /// Sends the snapshots' thread this worker's part, and how long the worker has paused for it.
     fn contribute_to_snapshot(&self, state: &mut S) {
         let started = Instant::now();
-        let is_by_replay = self.ports.is_snapshot_by_replay.get();
-        let encode = if is_by_replay { self.part_without_state() } else { self.freeze(state) };
+        let encode = if self.ports.is_snapshot_by_replay.get() {
+            self.part_without_state()
+        } else {
+            self.freeze(state)
+        };
         let pause = started.elapsed();
         self.ports.send_snapshot_part(Part::State(FrozenState { worker: self.port, encode, pause }));
     }
@@ -434,7 +414,7 @@ impl<S: State> Stateful<S> {
         Box::new(move || {
             // The replay runs on a clone of the initial state. If that clone shared data with the live state,
             // the replay would change the live state too.
-            saver.check_unshared()?;
+            saver.check(check_unshared)?;
             Ok(Vec::new())
         })
     }
@@ -454,7 +434,7 @@ impl<S: State> Stateful<S> {
                 return Ok(Vec::new());
             }
             let saved = saver.save(copy)?;
-            saver.check_loads(&saved)?;
+            saver.check(|initial, fingerprint| check_state(&saved, initial, fingerprint))?;
             Ok(WorkerState { id_counter, timers, state: &saved }.encode())
         })
     }
@@ -504,6 +484,12 @@ struct Saver<S> {
 }
 
 impl<S: State> Saver<S> {
+    /// Runs a check that gets the initial state and its fingerprint.
+    fn check(&self, check: impl FnOnce(&S, Option<u64>) -> Result<(), String>) -> Result<(), String> {
+        let checked = self.run_guarded(|| check(&lock(&self.initial), self.initial_fingerprint));
+        checked.map_err(|reason| format!("stage `{}` {reason}", self.stage))
+    }
+
     /// Encodes a copy of the state. A failure to make that copy is reported as a failure to save it.
     fn save(&self, copy: Result<S, String>) -> Result<Vec<u8>, String> {
         let unsavable = |reason: String| format!("stage `{}` can't save its state: {reason}", self.stage);
@@ -514,17 +500,5 @@ impl<S: State> Saver<S> {
     /// Runs the user's code for saving or loading the state. A panic in that code becomes an error too.
     fn run_guarded<T>(&self, call: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
         self.guard.run_snapshot_code(call).flatten()
-    }
-
-    /// Checks that `saved` loads as the same state.
-    fn check_loads(&self, saved: &[u8]) -> Result<(), String> {
-        let check = || check_state(saved, &*lock(&self.initial), self.initial_fingerprint);
-        self.run_guarded(check).map_err(|reason| format!("stage `{}` {reason}", self.stage))
-    }
-
-    /// Checks that the initial state shares no data with the live state.
-    fn check_unshared(&self) -> Result<(), String> {
-        let check = || check_unshared(&*lock(&self.initial), self.initial_fingerprint);
-        self.run_guarded(check).map_err(|reason| format!("stage `{}` {reason}", self.stage))
     }
 }

@@ -107,7 +107,10 @@ struct Placed {
 /// Decides which stages the feeder runs itself, and which cores the other threads get. The result has a
 /// `feeder_thread` only if the feeder runs any stage.
 fn assign_threads(placement: &Placement, layout: Layout, unpinned_threads: usize, name: &str) -> Placed {
-    let taken_over = threads_taken_over(placement, layout, unpinned_threads);
+    let machine_cores = thread::available_parallelism().map_or(1, usize::from);
+    // With too few cores, the feeder takes over all threads that it can run.
+    let taken_over =
+        if placement.has_cores_for(unpinned_threads, machine_cores) { &[] } else { layout.fusable };
     let cores = cores_of_other_threads(placement, layout, unpinned_threads - taken_over.len());
     let feeder_words: Vec<_> = layout.replicate.iter().chain(taken_over).copied().collect();
     if feeder_words.is_empty() {
@@ -115,16 +118,16 @@ fn assign_threads(placement: &Placement, layout: Layout, unpinned_threads: usize
     }
     // The first listed core is the feeder's.
     let feeder_core = placement.cores.first().copied();
-    let (host, sender) = feeder_host(name, feeder_core, feeder_words);
+    let (sender, receiver) = channel::<HostWork>();
+    // The thread does nothing until it gets the feeder's loop. If the run fails to start, the sender is
+    // dropped, and the thread ends.
+    let work = Box::new(move |guests: &mut Guests<'_>| {
+        if let Ok(feeder_loop) = receiver.recv() {
+            feeder_loop(guests);
+        }
+    });
+    let host = Host { name: format!("{name}/feeder"), core: feeder_core, words: feeder_words, work };
     Placed { feeder_thread: Some(host), feeder_sender: Some(sender), cores }
-}
-
-/// Returns the threads whose stages the feeder runs itself. Each thread is given as the index of its progress
-/// word.
-fn threads_taken_over(placement: &Placement, layout: Layout, unpinned_threads: usize) -> &'static [usize] {
-    let machine_cores = thread::available_parallelism().map_or(1, usize::from);
-    // With too few cores, the feeder takes over all threads that it can run.
-    if placement.has_cores_for(unpinned_threads, machine_cores) { &[] } else { layout.fusable }
 }
 
 /// Returns a core for each of `threads` threads, from the cores that `placement` lists after the feeder's.
@@ -135,18 +138,4 @@ fn cores_of_other_threads(placement: &Placement, layout: Layout, threads: usize)
         return Vec::new();
     }
     other_cores[..threads].to_vec()
-}
-
-/// Describes the feeder's thread. `words` has the indexes of the progress words of the stages that it runs.
-///
-/// The thread does nothing until the caller sends it the feeder's loop, through the returned sender.
-fn feeder_host(name: &str, core: Option<usize>, words: Vec<usize>) -> (Host, Sender<HostWork>) {
-    let (sender, receiver) = channel::<HostWork>();
-    let work = Box::new(move |guests: &mut Guests<'_>| {
-        // If the service's run fails to start, the sender is dropped, and the thread ends.
-        if let Ok(feeder_loop) = receiver.recv() {
-            feeder_loop(guests);
-        }
-    });
-    (Host { name: format!("{name}/feeder"), core, words, work }, sender)
 }

@@ -9,7 +9,7 @@ use disruptor_pipeline::__private::HostWork;
 use disruptor_pipeline::producers::{Producer, ProducerTypes};
 use disruptor_pipeline::{Batch, HandlerResult, JoinError, Monitor, Running, SpawnError};
 
-use super::collector::{Collector, Setup};
+use super::collector::Setup;
 use super::places::Places;
 use super::{Effect, Plain, Stateful};
 use crate::base::declaration::Declaration;
@@ -30,7 +30,6 @@ use crate::snapshot::{Saved, WorkerState, fingerprint, load_state, save_unchecke
 use crate::stored::codec;
 use crate::stored::contract::STATE_PREFIX;
 use crate::stored::manifest::Stage;
-use crate::stored::timers::Timers;
 
 /// Between batches, a worker checks its initial state for changes only if that state has at most this size,
 /// because the worker must pause to serialize the state for each check.
@@ -42,7 +41,7 @@ type MakeInline<D> = dyn Fn(&mut Wiring<D>) -> Result<Inline<D>, Failure> + Send
 /// Creates the stages of a declaration from fresh clones of the user's handlers.
 pub struct Recipe<D: Declaration> {
     pub(crate) launch: Box<Launch<D>>,
-    inline: Box<MakeInline<D>>,
+    pub(crate) inline: Box<MakeInline<D>>,
     pub(crate) places: Places,
 }
 
@@ -54,11 +53,6 @@ impl<D: Declaration> Recipe<D> {
         places: Places,
     ) -> Self {
         Self { launch: Box::new(launch), inline: Box::new(inline), places }
-    }
-
-    /// Creates the stages for one thread.
-    pub(crate) fn inline(&self, wiring: &mut Wiring<D>) -> Result<Inline<D>, Failure> {
-        (self.inline)(wiring)
     }
 }
 
@@ -180,7 +174,10 @@ impl<D: Declaration> Wiring<D> {
         sharing: SharingCheck,
         state: S,
     ) -> Stateful<S> {
-        let initial = self.clone_initial_state(&state);
+        // If cloning is slow, snapshots may get their states by replaying the log instead.
+        let started = Instant::now();
+        let initial = Arc::new(Mutex::new(state.clone()));
+        lock(&self.ports.clone_cost).note_initial_clone(started.elapsed());
         let mut stateful = Stateful {
             name: D::STAGES[stage].name,
             guard,
@@ -189,7 +186,7 @@ impl<D: Declaration> Wiring<D> {
             stage_starts_at: manifest_entry.first,
             initial,
             initial_fingerprint: sharing.fingerprint,
-            watched_batches: if sharing.is_watched { Some(0) } else { None },
+            watched_batches: sharing.is_watched.then_some(0),
             state: Some(Box::new(state)),
             context: Context::new(
                 manifest_entry,
@@ -209,15 +206,6 @@ impl<D: Declaration> Wiring<D> {
             stateful.context.set_partition(partition);
         }
         stateful
-    }
-
-    /// Clones a worker's initial state, and records how long that took. If cloning is slow, snapshots may get
-    /// their states by replaying the log instead of cloning the live states.
-    fn clone_initial_state<S: State>(&self, state: &S) -> Arc<Mutex<S>> {
-        let started = Instant::now();
-        let initial = Arc::new(Mutex::new(state.clone()));
-        lock(&self.ports.clone_cost).note_initial_clone(started.elapsed());
-        initial
     }
 
     /// Loads a worker's part of the snapshot, if there is one, and checks the worker's scheduled calls.
@@ -243,7 +231,11 @@ impl<D: Declaration> Wiring<D> {
             }
             stateful.restore(&bytes)?;
         }
-        check_scheduled_calls::<D>(&stateful.context.timers)
+        let mut checker = codec::InputChecker::<D>::new();
+        for (timer, input) in stateful.context.timers.calls() {
+            checker.check(input).map_err(|reason| format!("in its scheduled call {}, {reason}", timer.id))?;
+        }
+        Ok(())
     }
 
     /// Takes the fingerprint of an initial `state`, with which the worker can later detect shared data.
@@ -301,24 +293,6 @@ impl<D: Declaration> Wiring<D> {
             has_followed_up: false,
         }
     }
-
-    /// Creates the collector, which is the last stage.
-    ///
-    /// # Panics
-    /// Panics if the collector has already been created.
-    pub fn collector(&mut self) -> Collector<D> {
-        Collector::new(self.collector.take().expect("a ring has one collector"), Arc::clone(&self.ports))
-    }
-}
-
-/// Fails if this build can't decode a scheduled call. Without this check, such a call would stop the service
-/// later, when the call is due.
-fn check_scheduled_calls<D: Declaration>(timers: &Timers) -> Result<(), String> {
-    let mut checker = codec::InputChecker::<D>::new();
-    for (timer, input) in timers.calls() {
-        checker.check(input).map_err(|reason| format!("in its scheduled call {}, {reason}", timer.id))?;
-    }
-    Ok(())
 }
 
 /// The producer of a service's ring. The feeder makes one dynamic call for each batch.

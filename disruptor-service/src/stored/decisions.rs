@@ -54,7 +54,7 @@ impl PartialEq for Decisions {
 pub fn last_acceptance(log: &Stream) -> Result<Option<Sequence>, Failure> {
     let decisions = Decisions::load(log)?;
     // Earlier releases didn't make all replicas copy the outputs of one, so their acceptances don't count.
-    Ok(if decisions.unifies_outputs { Some(decisions.accepted_below) } else { None })
+    Ok(decisions.unifies_outputs.then_some(decisions.accepted_below))
 }
 
 impl Decisions {
@@ -100,27 +100,21 @@ impl Decisions {
         manifest: Option<&Manifest>,
         end: Sequence,
     ) {
-        match failure.sequence {
-            Some(sequence) if !failure.kind.is_about_results() => self.skip(sequence, failure, manifest),
-            // The results differ from the leader's hashes, or the failure has no sequence. Either way, there
-            // is no entry to skip. Instead, stop comparing results with the hashes logged before `end`.
-            _ => self.accept_divergence_below(end),
-        }
-    }
-
-    /// Skips the input, timer or effect that has failed at this sequence.
-    fn skip(&mut self, sequence: Sequence, failure: &Failure, manifest: Option<&Manifest>) {
-        // A skip names its stage by the id, which a rename doesn't change.
-        let stage = failure.stage.as_deref().map(|name| stage_id(manifest, name));
+        // The results differ from the leader's hashes, or the failure has no sequence. Either way, there
+        // is no entry to skip. Instead, stop comparing results with the hashes logged before `end`.
+        let Some(sequence) = failure.sequence.filter(|_| !failure.kind.is_about_results()) else {
+            self.accepted_below = end;
+            self.unifies_outputs = true;
+            return;
+        };
+        // A skip names its stage by the id, which survives a rename.
+        let stage = failure.stage.as_ref().map(|name| {
+            let listed =
+                manifest.and_then(|manifest| manifest.stages.iter().find(|stage| stage.name == *name));
+            listed.map_or(name, |stage| &stage.id).clone()
+        });
         self.skips.push(Skip { sequence, kind: failure.kind, stage, reason: failure.reason.clone() });
         self.is_tentative = true;
-    }
-
-    /// Records that replicas no longer compare their results with the hashes that were logged before `end`.
-    fn accept_divergence_below(&mut self, end: Sequence) {
-        self.accepted_below = end;
-        // The replicas' outputs may differ, so make all replicas copy the outputs of one replica.
-        self.unifies_outputs = true;
     }
 
     /// Records the operator's skip of an input, such as one that crashes the process.
@@ -139,10 +133,4 @@ impl Decisions {
         let own = self.skips.iter().filter(|skip| skip.stage.as_deref() == Some(stage));
         own.map(|skip| (skip.sequence, skip.kind)).collect()
     }
-}
-
-/// Returns the id of the stage with this name, or the name itself if no manifest lists the stage.
-fn stage_id(manifest: Option<&Manifest>, name: &str) -> String {
-    let listed = manifest.and_then(|manifest| manifest.stages.iter().find(|stage| stage.name == name));
-    listed.map_or_else(|| name.to_owned(), |stage| stage.id.clone())
 }

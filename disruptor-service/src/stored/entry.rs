@@ -242,7 +242,10 @@ impl<'a> Entry<'a> {
         let key = event.key();
         let client = key.filter(|key| Caller::is_of_client(key));
         match event.kind() {
-            Some(MESSAGE) => Self::decode_message(payload, event.causation()?, key?),
+            Some(MESSAGE) => {
+                let origin = Origin::Message(Position::from_causation(event.causation()?)?);
+                Some(Self::Call { input: payload, has_id: false, origin, caller: Some(key?) })
+            }
             // This kind reuses the event's `version` field to store `schedule_hash`.
             Some(HASHES) => Some(Self::Hashes(HashRecord { bytes: payload, schedule_hash: event.version() })),
             Some(kind) if kind.starts_with(PREFIX) => Self::decode_internal(kind, payload, client),
@@ -258,13 +261,6 @@ impl<'a> Entry<'a> {
         // `causation`, and otherwise comes from a client too.
         let named_origin = if has_id { None } else { event.causation().and_then(Origin::decode) };
         Self::Call { input: event.payload(), has_id, origin: named_origin.unwrap_or(Origin::Client), caller }
-    }
-
-    /// Decodes a channel's message from the service `sender`. Its `causation` holds the channel's position
-    /// after the message.
-    fn decode_message(input: &'a [u8], causation: &str, sender: &'a str) -> Option<Self> {
-        let origin = Origin::Message(Position::from_causation(causation)?);
-        Some(Self::Call { input, has_id: false, origin, caller: Some(sender) })
     }
 
     /// Whether applying the entry can change the state of a stage.
@@ -337,14 +333,18 @@ impl<'a> Entry<'a> {
             DELIVERED => {
                 let count = fields.u64()?;
                 let handled = fields.i64()?;
-                let Fields(rest) = fields;
-                Self::Channel(ChannelEntry::Delivered { target: str::from_utf8(rest).ok()?, count, handled })
+
+                Self::Channel(ChannelEntry::Delivered {
+                    target: str::from_utf8(fields.0).ok()?,
+                    count,
+                    handled,
+                })
             }
             RESUME => {
                 let from = Position::decode(&mut fields)?;
                 let to = Position::decode(&mut fields)?;
-                let Fields(rest) = fields;
-                Self::Channel(ChannelEntry::Resume { sender: str::from_utf8(rest).ok()?, from, to })
+
+                Self::Channel(ChannelEntry::Resume { sender: str::from_utf8(fields.0).ok()?, from, to })
             }
             _ => return None,
         })

@@ -49,7 +49,7 @@ impl Digest {
 ///
 /// A record contains a 64-bit hash over a range of entries, which is used to detect a difference. It also
 /// contains 16 bits of each entry's hash, which are used to find the entry that differs.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Hashes {
     /// The sequence of the first of `entry_hashes`.
     first: Sequence,
@@ -69,15 +69,7 @@ pub(crate) struct Hashes {
 
 impl Hashes {
     pub(crate) fn new(first: Sequence, compares_schedule_from: Sequence) -> Self {
-        Self {
-            first,
-            entry_hashes: VecDeque::new(),
-            written_below: first,
-            schedule_changes: VecDeque::new(),
-            compares_schedule_from,
-            digest: Digest::default(),
-            kept_sum: 0,
-        }
+        Self { first, written_below: first, compares_schedule_from, ..Self::default() }
     }
 
     /// Notes that the entry with this sequence has scheduled or cancelled a call, which `change` describes.
@@ -93,10 +85,9 @@ impl Hashes {
     /// it doesn't depend on the order in which the workers report the calls. A reshard changes that order.
     fn schedule_hash(&self, entries: Range<Sequence>) -> u32 {
         let first = self.schedule_changes.partition_point(|(sequence, _)| *sequence < entries.start);
-        let changes_from_first = self.schedule_changes.range(first..);
-        let changes = changes_from_first.take_while(|(sequence, _)| *sequence < entries.end);
-        let low_halves = changes.map(|(_, hash)| *hash as u32);
-        low_halves.fold(0, u32::wrapping_add)
+        let changes =
+            self.schedule_changes.range(first..).take_while(|(sequence, _)| *sequence < entries.end);
+        changes.map(|(_, hash)| *hash as u32).fold(0, u32::wrapping_add)
     }
 
     /// Returns the first sequence that no record has covered.
@@ -198,26 +189,12 @@ impl Hashes {
         let Some(leader) = LeaderHashes::decode(record) else { return Ok(()) };
         let comparison = self.compare(sequence, &leader);
         // Forget the compared hashes, even if they differ. The record may reach beyond the last of them.
-        let covered_end = leader.to.min(self.end());
-        self.forget_before(covered_end);
+        self.forget_before(leader.to.min(self.end()));
         comparison
     }
 
     /// Fails if this replica's hashes differ from the leader's, which are in the log at `logged_at`.
     fn compare(&self, logged_at: Sequence, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
-        self.compare_each_entry(leader)?;
-        // The next two checks need this replica's hashes of all the entries `leader.from..leader.to`. A
-        // replica that has started from a snapshot may lack the earliest ones.
-        let has_all_entries = self.first <= leader.from && leader.to <= self.end();
-        if has_all_entries {
-            self.compare_combined(leader)?;
-            self.compare_schedule(logged_at, leader)?;
-        }
-        Ok(())
-    }
-
-    /// Fails at the first entry whose hash differs from the leader's in its low 16 bits.
-    fn compare_each_entry(&self, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
         // Compare only the entries for which this replica has hashes. If it started from a snapshot, it has
         // none for the entries before the snapshot.
         let start = leader.from.max(self.first);
@@ -229,16 +206,17 @@ impl Hashes {
                 return Err(diverged(sequence, "the reply or the outputs differ"));
             }
         }
-        Ok(())
-    }
-
-    /// Fails if the combined hash of the entries `from..to` differs from the leader's. This can't tell which
-    /// entry differs, but finds what `compare_each_entry` misses by comparing only 16 bits of each hash.
-    fn compare_combined(&self, leader: &LeaderHashes<'_>) -> Result<(), Failure> {
-        let LeaderHashes { from, to, .. } = *leader;
-        let own = combine((from..to).map(|sequence| self.hash_of(sequence)));
-        if own != leader.combined {
-            return Err(diverged(from, &format!("a reply or an output before sequence {to} differs")));
+        // The next two checks need this replica's hashes of all the entries `leader.from..leader.to`. A
+        // replica that has started from a snapshot may lack the earliest ones.
+        let has_all_entries = self.first <= leader.from && leader.to <= self.end();
+        if has_all_entries {
+            // The combined hash can't tell which entry differs, but finds what 16 bits of each hash miss.
+            let LeaderHashes { from, to, .. } = *leader;
+            let own = combine((from..to).map(|sequence| self.hash_of(sequence)));
+            if own != leader.combined {
+                return Err(diverged(from, &format!("a reply or an output before sequence {to} differs")));
+            }
+            self.compare_schedule(logged_at, leader)?;
         }
         Ok(())
     }
@@ -303,8 +281,8 @@ pub(crate) fn end_of(record: &[u8]) -> Sequence {
     let mut fields = Fields(record);
     let from = fields.i64().unwrap_or(0);
     let _combined_hash = fields.u64();
-    let Fields(rest) = fields;
-    let entry_count = rest.len() as Sequence / 2;
+
+    let entry_count = fields.0.len() as Sequence / 2;
     from.saturating_add(entry_count)
 }
 
@@ -337,8 +315,7 @@ impl SnapshotHashes {
     pub(crate) fn compare_and_remember(&mut self, new: SnapshotHash) -> Result<(), Failure> {
         let is_comparable = |old: &SnapshotHash| old.next == new.next && old.build == new.build;
         if self.0.iter().any(|old| is_comparable(old) && old.hash != new.hash) {
-            let last_in_snapshot = new.next - 1;
-            return Err(diverged(last_in_snapshot, "the saved state differs"));
+            return Err(diverged(new.next - 1, "the saved state differs"));
         }
         if self.0.len() == Self::KEPT_HASHES {
             self.0.pop_front();

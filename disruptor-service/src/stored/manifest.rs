@@ -24,7 +24,7 @@ const FORMAT: u32 = 1;
 pub(crate) const UNRECORDED: Sequence = Sequence::MAX;
 
 /// `docs/reference/formats.md` specifies the fields.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) format: u32,
     /// Counts the changes. It is 0 for data that was stored without a manifest.
@@ -68,7 +68,7 @@ fn is_zero(sequence: &Sequence) -> bool {
 }
 
 /// A stateful stage or an effect.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stage {
     /// Names the stage's saved state, position and skips, and seeds its random numbers. It never changes.
     pub(crate) id: String,
@@ -92,18 +92,7 @@ pub(crate) struct Stage {
 
 impl Stage {
     pub(crate) fn new(name: &str, first: Sequence) -> Self {
-        Self {
-            id: name.to_owned(),
-            name: name.to_owned(),
-            former_names: Vec::new(),
-            is_effect: false,
-            workers: None,
-            shard_key: None,
-            first,
-            resharded_at: 0,
-            reshards: 0,
-            sends: false,
-        }
+        Self { id: name.to_owned(), name: name.to_owned(), first, ..Self::default() }
     }
 
     /// Returns true if this stored stage agrees with the declared stage `info` on whether it is an effect.
@@ -116,23 +105,7 @@ impl Manifest {
     /// Returns a manifest with these stages. The other fields get the values that apply to old data, which
     /// was stored without a manifest.
     pub(crate) fn with_stages(stages: Vec<Stage>, retired: Vec<String>) -> Self {
-        Self {
-            format: FORMAT,
-            generation: 0,
-            stages,
-            retired,
-            strict_from: UNRECORDED,
-            rebuilt_at: 0,
-            rebuilt_in: 0,
-            replays_from: 0,
-            hashes_from: 0,
-            messages_from: 0,
-            build: 0,
-            build_from: 0,
-            shapes: TypeHistory::default(),
-            partition: None,
-            target_partitions: BTreeMap::new(),
-        }
+        Self { format: FORMAT, stages, retired, strict_from: UNRECORDED, ..Self::default() }
     }
 
     /// Returns a manifest under which no stateful stage ever runs its handler. `Machine::router` uses it to
@@ -159,16 +132,11 @@ impl Manifest {
 
     /// Stores the manifest in a note of the log. None of its sequences may still be `UNRECORDED`.
     pub(crate) fn save(&self, log: &Stream) -> Result<(), Failure> {
-        self.assert_recorded();
-        log.save_note(NOTE, &self.encode()).map_err(Failure::storage)
-    }
-
-    /// Panics if a sequence is still `UNRECORDED`.
-    fn assert_recorded(&self) {
         // `effective_by` lowers every sequence to at most its argument, so `capped` differs from `self` only
         // if a sequence is `UNRECORDED`.
         let capped = self.clone().effective_by(UNRECORDED - 1);
         assert_eq!(*self, capped, "a change has no sequence");
+        log.save_note(NOTE, &self.encode()).map_err(Failure::storage)
     }
 
     /// Returns the stateful stage or the effect with this name.

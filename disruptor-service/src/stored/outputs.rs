@@ -213,10 +213,7 @@ fn wait_until_committed(stream: &Stream) -> Result<(), Failure> {
     while stream.committed() < stream.next_sequence() {
         thread::sleep(Duration::from_millis(1));
     }
-    match stream.unavailable() {
-        Some(reason) => Err(unavailable(reason)),
-        None => Ok(()),
-    }
+    stream.unavailable().map(unavailable).map_or(Ok(()), Err)
 }
 
 /// Returns the last committed output at or after `first`, as its sequence in the output stream and its cause.
@@ -227,27 +224,23 @@ fn last_output_since(stream: &Stream, first: Sequence) -> Result<Option<(Sequenc
     let mut step = 16;
     while end > first {
         let start = first.max(end - step);
-        if let Some(last) = last_output_in(stream, start..end)? {
-            return Ok(Some(last));
+        let mut last = None;
+        find_retained(stream, start, |event| {
+            if event.sequence < end
+                && let Some(cause) = parse_causation(event)
+            {
+                last = Some((event.sequence, cause));
+            }
+            event.sequence >= end
+        })
+        .map_err(unavailable)?;
+        if last.is_some() {
+            return Ok(last);
         }
         end = start;
         step *= 4;
     }
     Ok(None)
-}
-
-/// Returns the last output among the stream's events with these sequences.
-fn last_output_in(stream: &Stream, sequences: Range<Sequence>) -> Result<Option<(Sequence, Cause)>, Failure> {
-    let mut last = None;
-    find_retained(stream, sequences.start, |event| {
-        let is_past_end = event.sequence >= sequences.end;
-        if !is_past_end && let Some(cause) = parse_causation(event) {
-            last = Some((event.sequence, cause));
-        }
-        is_past_end
-    })
-    .map_err(unavailable)?;
-    Ok(last)
 }
 
 /// Returns the cause of an output, or `None` for any other event.
@@ -380,7 +373,7 @@ impl OutputWriter {
     fn compare(&mut self, payload: &[u8]) {
         let cause = self.produced.last;
         self.note_unproduced_as_mismatches(cause);
-        let is_mismatch = match self.take_stored(cause) {
+        let is_mismatch = match self.remaining_tail.pop_front_if(|stored| stored.cause == cause) {
             Some(stored) => {
                 self.has_reached_tail = true;
                 stored.payload_hash != hashes::of(payload)
@@ -394,20 +387,11 @@ impl OutputWriter {
         }
     }
 
-    /// Removes and returns the first output of `remaining_tail`, if it has this cause.
-    #[inline]
-    fn take_stored(&mut self, cause: Cause) -> Option<StoredOutput> {
-        if self.remaining_tail.front()?.cause == cause { self.remaining_tail.pop_front() } else { None }
-    }
-
     /// Removes the stored outputs that the replay has passed without producing them, and counts them as
     /// mismatches.
     fn note_unproduced_as_mismatches(&mut self, replay_reached: Cause) {
-        while let Some(stored) = self.remaining_tail.front()
-            && stored.cause < replay_reached
-        {
+        while let Some(stored) = self.remaining_tail.pop_front_if(|stored| stored.cause < replay_reached) {
             self.mismatches.insert(stored.cause.sequence);
-            self.remaining_tail.pop_front();
         }
     }
 

@@ -78,8 +78,7 @@ impl Replies {
     }
 
     fn forget_small(&mut self, count: usize) {
-        let old_spans = self.index.drain(..count);
-        let old_bytes: usize = old_spans.map(|span| span.length).sum();
+        let old_bytes: usize = self.index.drain(..count).map(|span| span.length).sum();
         self.bytes.drain(..old_bytes);
         self.removed_bytes += old_bytes;
         self.index.shrink_to(4 * self.index.len());

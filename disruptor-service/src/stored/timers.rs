@@ -48,13 +48,12 @@ impl Due {
     /// Returns what the leader must log to fire the first timer: a tick for a plain timer, or else the
     /// scheduled calls. Returns `None` if no timer is due at `now`.
     pub(crate) fn firing(self, now: u64) -> Option<Firing> {
-        let Self { plain: first_plain_due, call: first_call_due } = self;
         let first_due = self.of_any_kind();
         if first_due > now || first_due == NEVER {
             None
-        } else if first_plain_due < first_call_due {
+        } else if self.plain < self.call {
             // Stop just before the first call, so that no later timer fires ahead of that call.
-            let just_before_call = first_call_due - 1;
+            let just_before_call = self.call - 1;
             Some(Firing::Tick(now.min(just_before_call)))
         } else {
             Some(Firing::Calls)
@@ -162,8 +161,7 @@ impl Timers {
     /// Removes the plain timer or the scheduled call with this id. Returns false if there is none.
     pub(crate) fn cancel(&mut self, id: u64) -> bool {
         let Some(due) = self.due_by_id.remove(&id) else { return false };
-        let was_plain = self.plain.remove(&Timer { due, id });
-        if !was_plain {
+        if !self.plain.remove(&Timer { due, id }) {
             self.calls.remove(&Timer { due, id });
         }
         self.update_due();
@@ -305,8 +303,7 @@ pub(crate) fn to_entries(mut calls: Vec<DueCall>, others: Due, now: u64, max_cal
         let tick_before = (call.due > others.plain).then(|| call.due - 1);
         // An earlier call in `entries` might cancel this call, or set a timer that is due sooner. So every
         // call but the first is tentative: the worker runs it only if it is then still its earliest timer.
-        let is_first = entries.is_empty();
-        let origin = Origin::Timer { timer: call.timer, is_tentative: !is_first };
+        let origin = Origin::Timer { timer: call.timer, is_tentative: !entries.is_empty() };
         entries.push(OwnCall { origin, time, input: call.input, tick_before });
     }
     entries
@@ -318,6 +315,5 @@ fn entry_time(due: u64, next_timer_due: u64, now: u64) -> u64 {
     // An entry fires all timers that are due by the entry's time. The next timer shouldn't fire ahead of this
     // call, so stay below `next_timer_due` if possible.
     let just_before_next = next_timer_due.saturating_sub(1);
-    let preferred = now.min(just_before_next);
-    preferred.max(due)
+    now.min(just_before_next).max(due)
 }

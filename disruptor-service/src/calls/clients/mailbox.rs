@@ -88,12 +88,8 @@ impl<R> Mailbox<R> {
     pub(crate) fn poll_replies(&self, into: &mut Vec<(u64, Answer<R>)>, context: &Context<'_>) -> bool {
         let mut inner = lock(&self.inner);
         std::mem::swap(&mut inner.replies, into);
-        if let Some(waker) = &mut inner.waker {
-            // This clones nothing if both wakers wake the same task.
-            waker.clone_from(context.waker());
-        } else {
-            inner.waker = Some(context.waker().clone());
-        }
+        // This clones nothing if both wakers wake the same task.
+        inner.waker.get_or_insert_with(|| context.waker().clone()).clone_from(context.waker());
         inner.is_closed
     }
 }

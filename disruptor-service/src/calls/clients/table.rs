@@ -76,11 +76,6 @@ impl<R> Client<R> {
         self.calls.push_back(call);
     }
 
-    #[inline(always)]
-    fn has_called_just_before(&self, sequence: Sequence) -> bool {
-        self.last_call.sequence == sequence - 1
-    }
-
     /// Stores the reply to the client's next call, and returns the bytes that this takes.
     #[inline(always)]
     fn push_next(&mut self, stamp: Stamp, reply: Result<R, NoReply>, reply_bytes: usize) -> usize {
@@ -191,7 +186,7 @@ impl<R> Stored<R> {
                 Ok(Some(reply)) => Ok(reply),
                 // The decoder has failed or panicked, as when this build has another reply type. Only the
                 // reply is lost: the call stays known, and the snapshot still loads.
-                Ok(None) | Err(_) => Err(NoReply::Unavailable),
+                _ => Err(NoReply::Unavailable),
             },
             SKIPPED => Err(NoReply::Skipped),
             _ => Err(NoReply::Unavailable),
@@ -241,8 +236,7 @@ impl<R: Clone> Resumed<R> {
     /// Whether the log has certainly lost `call`, although the client has received its reply. That can happen
     /// when the log is restored from a backup.
     pub(crate) fn lacks(&self, call: LastReply) -> bool {
-        let is_beyond_log = call.sequence >= self.log_end;
-        if is_beyond_log {
+        if call.sequence >= self.log_end {
             return true;
         }
         let is_unknown = call.number >= self.first_new_number;
@@ -354,10 +348,9 @@ impl<R> Clients<R> {
         }
         match &mut self.current {
             // A call without `client_info` belongs to the same client as the log entry before it.
-            Some((_, client)) if names_client || client.has_called_just_before(stamp.sequence) => {
+            Some((_, client)) if names_client || client.last_call.sequence == stamp.sequence - 1 => {
                 let reply = reply.ok_or(NoReply::Skipped);
-                let added_bytes = client.push_next(stamp, reply, reply_bytes);
-                self.stored_bytes += added_bytes;
+                self.stored_bytes += client.push_next(stamp, reply, reply_bytes);
                 let max_client_bytes = (self.max_bytes / CLIENT_SHARE_DIVISOR).max(SMALL_SHARE_BYTES);
                 if client.bytes > max_client_bytes {
                     // Go down to 3/4 of the limit, which leaves room for the next calls.
@@ -377,7 +370,11 @@ impl<R> Clients<R> {
     /// that the client has acknowledged. Forgets silent clients if a check is due or the table is full.
     #[inline(never)]
     fn make_current(&mut self, call: ClientCall, stamp: Stamp) {
-        let existing = self.take_client(call.client);
+        // The client's bytes still count in `stored_bytes`.
+        let existing = match self.current.take_if(|(current_id, _)| *current_id == call.client) {
+            Some((_, client)) => Some(client),
+            None => self.others.remove(&call.client),
+        };
         if let Some((previous_id, previous)) = self.current.take() {
             self.others.insert(previous_id, previous);
         }
@@ -390,15 +387,6 @@ impl<R> Clients<R> {
 
         if stamp.time >= self.next_expiry || self.is_full() {
             self.forget_silent_clients(stamp.time);
-        }
-    }
-
-    /// Takes a client out of `current` or `others`. Its bytes still count in `stored_bytes`.
-    #[inline]
-    fn take_client(&mut self, id: u128) -> Option<Client<R>> {
-        match self.current.take_if(|(current_id, _)| *current_id == id) {
-            Some((_, client)) => Some(client),
-            None => self.others.remove(&id),
         }
     }
 
@@ -418,12 +406,16 @@ impl<R> Clients<R> {
         // Trim the large clients first. Otherwise small clients would be forgotten to make room for them.
         self.has_shortage |= self.is_full();
         if self.bytes() > self.max_bytes {
-            self.drop_oldest_replies_of_large_clients();
+            for client in self.others.values_mut() {
+                self.stored_bytes -= client.drop_oldest_replies(SMALL_SHARE_BYTES);
+            }
         }
-        for (last_call, id) in self.others_by_last_call() {
+        let mut clients: Vec<_> = self.others.iter().map(|(id, client)| (client.last_call, *id)).collect();
+        clients.sort_unstable();
+        for (last_call, id) in clients {
             let has_expired = now.saturating_sub(last_call.time) >= CLIENT_TIMEOUT_NANOS;
             // Continue until there is spare room. Otherwise the table would soon be full again, and the
-            // costly sort in `others_by_last_call` would be repeated.
+            // costly sort above would be repeated.
             let must_forget = has_expired || self.is_nearly_full();
             if !must_forget {
                 break;
@@ -436,18 +428,6 @@ impl<R> Clients<R> {
         self.others.shrink_to(2 * self.others.len());
         // Look for expired clients again after a tenth of the timeout, and not at every call.
         self.next_expiry = now.saturating_add(CLIENT_TIMEOUT_NANOS / 10);
-    }
-
-    fn drop_oldest_replies_of_large_clients(&mut self) {
-        for client in self.others.values_mut() {
-            self.stored_bytes -= client.drop_oldest_replies(SMALL_SHARE_BYTES);
-        }
-    }
-
-    fn others_by_last_call(&self) -> Vec<(Stamp, u128)> {
-        let mut clients: Vec<_> = self.others.iter().map(|(id, client)| (client.last_call, *id)).collect();
-        clients.sort_unstable();
-        clients
     }
 
     /// Returns what a new connection needs to answer the calls that the client `id` sends again.
@@ -524,15 +504,13 @@ impl<R> Clients<R> {
     /// Reverses [`encode`](Self::encode). A reply that this build can't decode becomes unavailable.
     pub(crate) fn decode(bytes: &[u8], decode_reply: impl Fn(&[u8]) -> Result<R, BoxError>) -> Option<Self> {
         let mut fields = Fields(bytes);
-        let forgotten_up_to = fields.i64()?;
-        let mut clients = Self::new(forgotten_up_to);
+        let mut clients = Self::new(fields.i64()?);
         while !fields.0.is_empty() {
             let id = fields.u128()?;
             let client = Client::<R>::decode(&mut fields, &decode_reply)?;
             clients.stored_bytes += client.bytes;
             // `encode` writes the current client last, so the last client must end up in `current`.
-            let previous = clients.current.replace((id, client));
-            if let Some((previous_id, previous_client)) = previous {
+            if let Some((previous_id, previous_client)) = clients.current.replace((id, client)) {
                 clients.others.insert(previous_id, previous_client);
             }
         }

@@ -94,10 +94,9 @@ impl<R> Inner<R> {
         processed: Sequence,
     ) -> Result<(), CallError> {
         let checked = self.check_may_publish(1, arrived, processed);
-        let is_channel_full = matches!(checked, Err(CallError::ChannelFull { .. }));
         // `ChannelFull` promises that the call wasn't applied, which would be false for a retry. So let a
         // retry pass. It publishes nothing, and only gets the first call's reply.
-        if is_channel_full && self.is_retry(id) {
+        if matches!(checked, Err(CallError::ChannelFull { .. })) && self.is_retry(id) {
             return Ok(());
         }
         checked
@@ -110,26 +109,14 @@ impl<R> Inner<R> {
 
     #[inline]
     fn is_retry(&mut self, id: &str) -> bool {
-        let Some(log) = &mut self.log else { return false };
-        sequence_of(log, id).is_some()
-    }
-
-    /// Publishes calls without ids. Returns the sequence of the first call, and leaves the receipt of the
-    /// last one in `last_call_receipt`.
-    #[inline]
-    fn publish<'a>(
-        &mut self,
-        calls: impl ExactSizeIterator<Item = Message<'a>> + Clone,
-    ) -> Result<Sequence, CallError> {
-        let previous = None;
-        self.publish_after(previous, calls)
+        self.log.as_mut().and_then(|log| sequence_of(log, id)).is_some()
     }
 
     /// Publishes calls without ids, unless a disk failure has lost their client's `previous` call, which
     /// would leave a gap. Returns the sequence of the first call, and leaves the receipt of the last one in
     /// `last_call_receipt`.
     #[inline]
-    fn publish_after<'a>(
+    fn publish<'a>(
         &mut self,
         previous: Option<&Receipt>,
         calls: impl ExactSizeIterator<Item = Message<'a>> + Clone,
@@ -166,15 +153,6 @@ impl<R> Inner<R> {
         self.note_if_full(published)
     }
 
-    /// Registers the request of a client that is connecting. The request is answered once the stages have
-    /// processed the log entry of `receipt`.
-    fn answer_after(&mut self, receipt: &Receipt, request: Connect<R>) {
-        let for_sequence = receipt.sequence();
-        self.callers.connects.push(Waiting { for_sequence, receipt: receipt.clone(), request });
-        // Keep the receipt, so that the gate notices if a disk failure loses that entry.
-        self.last_connect = Some(receipt.clone());
-    }
-
     /// Makes `mailbox` the client's only connection, and closes any earlier one.
     ///
     /// Returns the receipt of the log's last entry. By waiting until the stages have processed that entry,
@@ -207,7 +185,7 @@ impl<R> Gate<R> {
         inner.check_may_publish(1, arrived, self.processed())?;
         let input = inner.admit_input(caller, input)?;
         let batch_of_one = std::iter::once(&*input).map(|input| message(input, caller));
-        inner.publish(batch_of_one)?;
+        inner.publish(None, batch_of_one)?;
         let receipt = inner.last_call_receipt.as_ref().expect("it was published");
         Ok(inner.callers.push_single(receipt, deadline))
     }
@@ -254,7 +232,13 @@ impl<R> Gate<R> {
         }
         let log = inner.log.as_mut().ok_or(CallError::Closed)?;
         let Some(sequence) = sequence_of(log, id) else { return Ok(None) };
-        let receipt = receipt_for_retry(log, inner.last_call_receipt.as_ref(), sequence)?;
+        let receipt = match &inner.last_call_receipt {
+            // The receipt of a later call will do, because a failure that loses a call loses all later ones
+            // too.
+            Some(last) if last.sequence() >= sequence && !last.is_lost() => last.clone(),
+            // An empty batch writes nothing, and returns a receipt for the log's last entry.
+            _ => log.try_publish_batch([])?,
+        };
         inner.callers.retries.push(Waiting { for_sequence: sequence, receipt, request: promise });
         Ok(Some(sequence))
     }
@@ -271,11 +255,11 @@ impl<R> Gate<R> {
         let count = inputs.len();
         inner.check_may_publish(count, arrived, self.processed())?;
         let first = if inner.readers.is_none() {
-            inner.publish(inputs.map(|input| message(input, caller)))?
+            inner.publish(None, inputs.map(|input| message(input, caller)))?
         } else {
             let inputs =
                 inputs.map(|input| inner.admit_input(caller, input)).collect::<Result<Vec<_>, _>>()?;
-            inner.publish(inputs.iter().map(|input| message(input, caller)))?
+            inner.publish(None, inputs.iter().map(|input| message(input, caller)))?
         };
         let (promise, pending) = promise(deadline);
         let sink = ReplySink::Batch { promise, so_far: Vec::with_capacity(count) };
@@ -310,7 +294,7 @@ impl<R> Gate<R> {
                 _ => Message::new(input).version(SAME_CLIENT),
             },
         );
-        let first = inner.publish_after(Some(previous), calls)?;
+        let first = inner.publish(Some(previous), calls)?;
         previous.clone_from(inner.last_call_receipt.as_ref().expect("it was published"));
         inner.callers.push(first, previous, ReplySink::Connection { mailbox: Arc::clone(mailbox), number });
         Ok(())
@@ -333,27 +317,19 @@ impl<R> Gate<R> {
         let inner = &mut *lock(&self.inner);
         let receipt = match opening {
             None => inner.replace_connection(request.client, mailbox)?,
-            Some(opening) => self.log_opening(inner, mailbox, opening)?,
-        };
-        inner.answer_after(&receipt, request);
-        Ok(receipt)
-    }
 
-    /// Logs the entry that opens the session of a connection, unless that connection was closed.
-    fn log_opening(
-        &self,
-        inner: &mut Inner<R>,
-        mailbox: &Mailbox<R>,
-        Opening { entry, arrived }: Opening<'_>,
-    ) -> Result<Receipt, CallError> {
-        // The mailbox is closed if a newer connection of this client has replaced this one. That newer
-        // connection may have opened the session already.
-        if mailbox.is_closed() {
-            // This error tells the caller to try to connect again, even if the service isn't recovering.
-            return Err(CallError::Recovering);
-        }
-        inner.check_may_publish(1, Some(arrived), self.processed())?;
-        inner.publish_sessions(&[entry])
+            // A newer connection or the end of the run has closed the mailbox.
+            Some(_) if mailbox.is_closed() => return Err(CallError::Recovering),
+            Some(Opening { entry, arrived }) => {
+                inner.check_may_publish(1, Some(arrived), self.processed())?;
+                inner.publish_sessions(&[entry])?
+            }
+        };
+        let for_sequence = receipt.sequence();
+        inner.callers.connects.push(Waiting { for_sequence, receipt: receipt.clone(), request });
+        // Keep the receipt, so that the gate notices if a disk failure loses that entry.
+        inner.last_connect = Some(receipt.clone());
+        Ok(receipt)
     }
 
     /// Forgets a client's connection, unless a newer one has replaced it.
@@ -375,21 +351,6 @@ fn sequence_of(log: &mut Publisher, id: &str) -> Option<Sequence> {
     }
 }
 
-/// Returns a receipt for a retry that waits for the reply to the logged call at `sequence`. If a disk failure
-/// loses that call, the receipt shows it. `last` is the receipt of the last published call.
-fn receipt_for_retry(
-    log: &mut Publisher,
-    last: Option<&Receipt>,
-    sequence: Sequence,
-) -> Result<Receipt, PublishError> {
-    match last {
-        // The receipt of a later call will do, because a failure that loses a call loses all later ones too.
-        Some(last) if last.sequence() >= sequence && !last.is_lost() => Ok(last.clone()),
-        // `last` is missing, too old or lost. An empty batch publishes nothing, and yields a fresh receipt.
-        _ => log.try_publish_batch([]),
-    }
-}
-
 /// Publishes one call, with the `hash` of its HTTP body, unless the log already has its `id`. `previous_time`
 /// is the time that this function gave to the previous call, and is updated.
 fn publish_with_hash<'a>(
@@ -406,10 +367,9 @@ fn publish_with_hash<'a>(
     let hashed_call = batch_of_one.clone().map(|event| {
         // Set the id on the event itself. Publishing with an `IdempotencyKey` would overwrite `version`,
         // which must hold the hash.
-        let event = event.id(id).time(time);
         // The hash goes into `version`, because the log ignores that field when it compares a retry with the
         // first call. A stored call may have no hash, and its exact retry must not be refused.
-        event.version(hash)
+        event.id(id).time(time).version(hash)
     });
     let receipt = log.try_publish_batch(hashed_call)?;
     if receipt.is_new() {

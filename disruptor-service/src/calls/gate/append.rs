@@ -15,22 +15,6 @@ use crate::base::identity::Caller;
 use crate::base::sync::{self, lock};
 use crate::stored::entry::{Entry, HashRecord, Origin, OwnCall, SessionEntry};
 
-/// Returns the encoded `origin` of each message from another service. In `entries`, such a message is an
-/// `Entry::Call`. Panics if `entries` mixes messages with other entries.
-fn encode_message_origins(entries: &[Entry<'_>]) -> Vec<String> {
-    let mut origins = Vec::new();
-    for entry in entries {
-        if let Entry::Call { origin, .. } = entry {
-            origins.push(origin.encode());
-        }
-    }
-    assert!(
-        origins.is_empty() || origins.len() == entries.len(),
-        "messages are written apart from other entries"
-    );
-    origins
-}
-
 impl<R> Inner<R> {
     /// Returns the sequence after the last log entry that can change a stage's state.
     ///
@@ -45,8 +29,11 @@ impl<R> Inner<R> {
     }
 
     fn check_channels_not_held(&self) -> Result<(), CallError> {
-        let is_held = self.channels_held_until.is_some_and(|until| Instant::now() < until);
-        if is_held { Err(CallError::Busy) } else { Ok(()) }
+        if self.channels_held_until.is_some_and(|until| Instant::now() < until) {
+            Err(CallError::Busy)
+        } else {
+            Ok(())
+        }
     }
 
     fn publish_own<'a>(&mut self, calls: &'a [OwnCall]) -> Result<Receipt, CallError> {
@@ -137,8 +124,7 @@ impl<R> Gate<R> {
         let mut inner = lock(&self.inner);
         // A service that is stopping accepts no calls, and fires no timers. Its scheduled calls would never
         // be written, so don't wait for them.
-        let fires_timers = inner.accepts_calls;
-        if fires_timers && inner.must_wait_for_scheduled(Some(arrived), self.processed()) {
+        if inner.accepts_calls && inner.must_wait_for_scheduled(Some(arrived), self.processed()) {
             return Err(CallError::Busy);
         }
         inner.publish_own(calls)
@@ -156,7 +142,16 @@ impl<R> Gate<R> {
     ) -> Result<Receipt, CallError> {
         let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
         // Only messages have an origin, which says where in its channel the message belongs.
-        let origins = encode_message_origins(entries);
+        let mut origins = Vec::new();
+        for entry in entries {
+            if let Entry::Call { origin, .. } = entry {
+                origins.push(origin.encode());
+            }
+        }
+        assert!(
+            origins.is_empty() || origins.len() == entries.len(),
+            "messages are written apart from other entries"
+        );
         let are_messages = !origins.is_empty();
         let events = entries.iter().enumerate().map(|(index, entry)| {
             let (kind, payload) = &encoded[index];
@@ -165,7 +160,13 @@ impl<R> Gate<R> {
         });
         let inner = &mut *lock(&self.inner);
         if are_messages {
-            self.check_messages_may_enter(inner, arrived)?;
+            if !inner.accepts_calls {
+                return Err(CallError::Closed);
+            }
+            inner.check_channels_not_held()?;
+            if inner.must_wait_for_scheduled(Some(arrived), self.processed()) {
+                return Err(CallError::Busy);
+            }
         } else {
             inner.check_channels_not_held()?;
         }
@@ -174,18 +175,6 @@ impl<R> Gate<R> {
             inner.last_change = Some(receipt.clone());
         }
         Ok(receipt)
-    }
-
-    /// Fails unless messages from another service, received at the time `arrived`, may enter the log now.
-    fn check_messages_may_enter(&self, inner: &mut Inner<R>, arrived: Instant) -> Result<(), CallError> {
-        if !inner.accepts_calls {
-            return Err(CallError::Closed);
-        }
-        inner.check_channels_not_held()?;
-        if inner.must_wait_for_scheduled(Some(arrived), self.processed()) {
-            return Err(CallError::Busy);
-        }
-        Ok(())
     }
 
     /// Writes the entries that close sessions. Fails with `Busy` if an unfinished scheduled call was already

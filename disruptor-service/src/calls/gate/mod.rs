@@ -127,10 +127,7 @@ fn message<'a>(payload: &'a [u8], caller: Option<&'a str>) -> Message<'a> {
 /// lost sequence instead, which is where the surviving entries end.
 fn kept_end(receipt: &Receipt) -> Sequence {
     let end = receipt.sequence() + 1;
-    match receipt.lost_from() {
-        Some(first_lost) if first_lost < end => first_lost,
-        _ => end,
-    }
+    receipt.lost_from().map_or(end, |first_lost| first_lost.min(end))
 }
 
 /// Converts a call's arrival to the service's time, which due times use. `None` means now.
@@ -145,10 +142,10 @@ impl<R> Inner<R> {
     /// Publishes entries that open or close sessions.
     fn publish_sessions(&mut self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
         let encoded: Vec<_> = entries.iter().map(Entry::encode).collect();
-        let messages = entries.iter().zip(&encoded).map(|(entry, (kind, payload))| {
-            let event = message(payload, entry.caller());
-            event.kind(kind.unwrap_or_default())
-        });
+        let messages = entries
+            .iter()
+            .zip(&encoded)
+            .map(|(entry, (kind, payload))| message(payload, entry.caller()).kind(kind.unwrap_or_default()));
         let published = self.log.as_mut().ok_or(CallError::Closed)?.try_publish_batch(messages);
         let receipt = self.note_if_full(published)?;
         // A stage that handles these entries may cancel a scheduled call. `last_change` makes
@@ -163,36 +160,23 @@ impl<R> Inner<R> {
     /// `arrived` is `None` for "just now". The stages have processed the entries below `processed`.
     #[inline]
     fn must_wait_for_scheduled(&mut self, arrived: Option<Instant>, processed: Sequence) -> bool {
-        self.forget_finished_scheduled(processed);
-        let due = self.first_unfinished_due();
-        due != NEVER && due <= arrival_nanos(&self.clock, arrived)
-    }
-
-    #[inline]
-    fn forget_finished_scheduled(&mut self, processed: Sequence) {
         self.scheduled_in_flight
             .take_if(|calls| calls.receipt.sequence() < processed || calls.receipt.is_lost());
-    }
-
-    /// Returns when the first unfinished scheduled call is due, or `NEVER` if there is none.
-    #[inline]
-    fn first_unfinished_due(&self) -> u64 {
-        match &self.scheduled_in_flight {
+        let due = match &self.scheduled_in_flight {
             Some(in_flight) => self.first_scheduled_due.min(in_flight.due),
             None => self.first_scheduled_due,
-        }
+        };
+        due != NEVER && due <= arrival_nanos(&self.clock, arrived)
     }
 
     /// Returns true if a disk failure has lost the entry of `last_call_receipt` or of `last_connect`. Removes
     /// that receipt, so that each loss is reported only once.
     fn take_lost_receipt(&mut self) -> bool {
-        let lost_call = self.last_call_receipt.take_if(|receipt| receipt.is_lost());
-        if let Some(receipt) = lost_call {
+        if let Some(receipt) = self.last_call_receipt.take_if(|receipt| receipt.is_lost()) {
             self.surviving_calls_end = kept_end(&receipt);
             return true;
         }
-        let lost_connect = self.last_connect.take_if(|receipt| receipt.is_lost());
-        lost_connect.is_some()
+        self.last_connect.take_if(|receipt| receipt.is_lost()).is_some()
     }
 
     /// Converts the result of publishing, and notes in `is_log_full` whether the log was full.
@@ -357,7 +341,7 @@ impl<R> Gate<R> {
     /// Returns how long a caller that was refused may wait for a [change](Self::changed) before it tries
     /// again, or `None` if it may wait without a limit.
     pub(crate) fn retry_interval(&self) -> Option<Duration> {
-        if lock(&self.inner).is_log_full { Some(FULL_LOG_RETRY_INTERVAL) } else { None }
+        lock(&self.inner).is_log_full.then_some(FULL_LOG_RETRY_INTERVAL)
     }
 
     /// Returns a future that completes when a refused request may succeed.

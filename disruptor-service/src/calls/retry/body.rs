@@ -46,7 +46,14 @@ impl<'a> Body<'a> {
     /// higher values of that field are reserved. 31 bits are enough, because the hash is only compared
     /// between two calls with the same id.
     pub(crate) fn hash(self) -> u32 {
-        let json_hash = if self.is_json { hash_json(self.bytes) } else { None };
+        // Numbers and strings are hashed by their text. A JSON parser would round large numbers, so two
+        // different numbers could get the same hash.
+        let mut scanner = Scanner { rest: self.bytes, members: Vec::new() };
+        let json_hash = if self.is_json {
+            scanner.value(0).filter(|_| scanner.rest.trim_ascii().is_empty())
+        } else {
+            None
+        };
         let hash = json_hash.unwrap_or_else(|| XxHash64::oneshot(BYTES_SEED, self.bytes));
         (hash >> (u64::BITS - HASH_BITS)) as u32
     }
@@ -70,15 +77,6 @@ fn string_length(text: &[u8]) -> Option<usize> {
             _ => at += 1,
         }
     }
-}
-
-/// Hashes a JSON text without regard to whitespace and the order of keys, or returns `None` if it is
-/// malformed. Numbers and strings are hashed by their text. A JSON parser would round large numbers, so two
-/// different numbers could get the same hash.
-fn hash_json(text: &[u8]) -> Option<u64> {
-    let mut scanner = Scanner { rest: text, members: Vec::new() };
-    let hash = scanner.value(0)?;
-    if scanner.rest.trim_ascii().is_empty() { Some(hash) } else { None }
 }
 
 struct Scanner<'a> {
@@ -171,7 +169,7 @@ impl<'a> Scanner<'a> {
         };
         let (token, rest) = text.split_at(length);
         self.rest = rest;
-        if token.is_empty() { None } else { Some(token) }
+        (!token.is_empty()).then_some(token)
     }
 
     /// Skips whitespace, and consumes this byte if it comes next.

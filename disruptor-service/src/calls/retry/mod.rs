@@ -48,13 +48,6 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Returns true if this call repeats the first call: their HTTP bodies have the same hash, or their
-    /// inputs decode to the same value.
-    fn matches(&self, first_input: &[u8], first_body_hash: Option<u32>) -> bool {
-        self.has_same_body(first_input, first_body_hash)
-            || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, first_input))
-    }
-
     /// Returns true if this call's HTTP body has the same hash as the body of the first call with this id.
     fn has_same_body(&self, first_input: &[u8], first_body_hash: Option<u32>) -> bool {
         let Some(own_body) = &self.body else { return false };
@@ -68,14 +61,7 @@ impl Claim {
         }
         // This call's input is invalid, so only its body can be compared. A logged input is often the same
         // JSON as its request's body. So guess that `first_input` was the first call's body.
-        let guessed_hash = Body::json(first_input).hash();
-        body::has_hash(own_body, guessed_hash)
-    }
-
-    /// Returns true if the first call and this one name different callers. A missing caller is no mismatch,
-    /// because such a call comes from the program itself, or was logged before callers were recorded.
-    fn has_other_caller(&self, first_caller: Option<&str>) -> bool {
-        first_caller.zip(self.caller.as_ref()).is_some_and(|(first, own)| first != own.as_str())
+        body::has_hash(own_body, Body::json(first_input).hash())
     }
 
     /// Checks that this call repeats the first call with its id, which the log has at `self.sequence`. Waits
@@ -96,12 +82,14 @@ impl Claim {
             return Err(CallError::interrupted("the log has lost the first call with this id"));
         }
         // The log stores the caller as the event's key, and the body's hash as the event's version.
-        let first_caller = entry.key();
-        if self.has_other_caller(first_caller) {
+        // A missing caller is no mismatch, because such a call comes from the program itself, or was
+        // logged before callers were recorded.
+        if entry.key().zip(self.caller.as_ref()).is_some_and(|(first, own)| first != own.as_str()) {
             return Err(CallError::IdReused { sequence });
         }
-        let first_body_hash = entry.version();
-        if self.matches(entry.payload(), first_body_hash) {
+        if self.has_same_body(entry.payload(), entry.version())
+            || self.input.as_ref().is_ok_and(|input| (self.is_same_input)(input, entry.payload()))
+        {
             return Ok(());
         }
         // This call differs from the first call. If its input is invalid too, report only that.
@@ -156,10 +144,9 @@ impl<R> Sent<R> {
     #[inline]
     pub(crate) fn into_verified_pending(self) -> Result<Pending<R>, CallError> {
         if let Some(unverified) = self.unverified {
-            let timeout = match unverified.deadline {
-                Some(deadline) => deadline.saturating_duration_since(Instant::now()).min(LONGEST_TIMEOUT),
-                None => LONGEST_TIMEOUT,
-            };
+            let timeout = unverified.deadline.map_or(LONGEST_TIMEOUT, |deadline| {
+                deadline.saturating_duration_since(Instant::now()).min(LONGEST_TIMEOUT)
+            });
             unverified.claim.verify(&unverified.log, timeout)?;
         }
         Ok(self.pending)

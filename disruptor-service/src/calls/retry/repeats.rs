@@ -130,31 +130,13 @@ fn compare<D: Declaration>(log: &Stream, repeats: &[Repeat]) -> Result<Vec<Misma
         if was_previous_entry_removed || repeat.sequence - consumer.next_sequence() > MAX_SKIPPED_ENTRIES {
             consumer = log.consumer(Start::At(repeat.sequence));
         }
-        let logged = compare_with_entry::<D>(&mut consumer, repeat.sequence, &repeat.input)?;
-        was_previous_entry_removed = matches!(logged, Logged::Removed);
-        if let Some(error) = logged.error(repeat.sequence) {
+        let error = compare_with_entry::<D>(&mut consumer, repeat.sequence, &repeat.input)?;
+        was_previous_entry_removed = matches!(error, Some(CallError::ReplyUnavailable { .. }));
+        if let Some(error) = error {
             mismatches.push(Mismatch { number: repeat.number, error });
         }
     }
     Ok(mismatches)
-}
-
-/// What the log has for a repeated input.
-enum Logged {
-    Same,
-    Different,
-    Removed,
-}
-
-impl Logged {
-    /// Returns the error for a repeat of the entry with this sequence, or `None` if it may get the reply.
-    fn error(self, sequence: Sequence) -> Option<CallError> {
-        match self {
-            Self::Same => None,
-            Self::Different => Some(CallError::IdReused { sequence }),
-            Self::Removed => Some(CallError::removed_input(sequence)),
-        }
-    }
 }
 
 /// Advances `consumer` to the entry with this sequence, and compares that entry with the input.
@@ -162,19 +144,21 @@ fn compare_with_entry<D: Declaration>(
     consumer: &mut Consumer,
     sequence: Sequence,
     input: &RepeatedInput,
-) -> Result<Logged, CallError> {
+) -> Result<Option<CallError>, CallError> {
     loop {
         let entry = match consumer.next_within(Duration::ZERO) {
             Ok(Some(entry)) if entry.sequence <= sequence => entry,
             // Retention has removed the entry: `first` is the oldest that is left.
-            Err(ConsumeError::Gone { first, .. }) if first > sequence => return Ok(Logged::Removed),
+            Err(ConsumeError::Gone { first, .. }) if first > sequence => {
+                return Ok(Some(CallError::removed_input(sequence)));
+            }
             // The log has ended, has skipped the entry, or can't be read. Return `Recovering` even if the
             // service isn't recovering, because that error makes the client retry.
             Ok(_) | Err(_) => return Err(CallError::Recovering),
         };
         if entry.sequence == sequence {
             let is_same = input.matches::<D>(entry.payload());
-            return Ok(if is_same { Logged::Same } else { Logged::Different });
+            return Ok((!is_same).then_some(CallError::IdReused { sequence }));
         }
     }
 }

@@ -211,7 +211,12 @@ impl Link {
         // Once the replica is live, its status stays the same until the run ends.
         let is_final = |status: &Status| status.is_live;
         if !is_final(sent) {
-            self.send_changed_status(ports, sent);
+            let current = status(ports);
+            if current != *sent {
+                // Ignore a send error. It closes the connection, and the link's thread then ends the run.
+                drop(self.send(&Down::Status(current.clone()), &[]));
+                *sent = current;
+            }
         }
         if is_final(sent) { None } else { Some(STATUS_INTERVAL) }
     }
@@ -230,15 +235,6 @@ impl Link {
             Err(error) => self.report_gone(ports, &error),
         }
         ControlFlow::Break(())
-    }
-
-    fn send_changed_status(&self, ports: &Ports, sent: &mut Status) {
-        let current = status(ports);
-        if current != *sent {
-            // Ignore a send error. It closes the connection, and the link's thread then ends the run.
-            drop(self.send(&Down::Status(current.clone()), &[]));
-            *sent = current;
-        }
     }
 
     /// Updates `ports` with the messages that have arrived, without waiting for more. Fails the run if the

@@ -201,8 +201,11 @@ pub(crate) fn read<M: DeserializeOwned>(mut from: impl Read) -> io::Result<(M, V
     let mut read_bytes = |length: u64| {
         let mut bytes = Vec::new();
         let bytes_read = from.by_ref().take(length).read_to_end(&mut bytes)?;
-        let is_whole = bytes_read as u64 == length;
-        if is_whole { Ok(bytes) } else { Err(io::Error::from(io::ErrorKind::UnexpectedEof)) }
+        if bytes_read as u64 == length {
+            Ok(bytes)
+        } else {
+            Err(io::Error::from(io::ErrorKind::UnexpectedEof))
+        }
     };
     let header = read_bytes(LENGTHS_BYTES as u64)?;
     // Each `u64()` takes the next length from the header. The header is complete, so neither returns `None`.

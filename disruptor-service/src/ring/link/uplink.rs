@@ -85,7 +85,19 @@ impl Writer {
     /// Buffers a frame for each change that the stages have made to `ports` since this function last ran.
     fn put_changes(&mut self, ports: &Ports) {
         self.put_worker_changes(ports);
-        self.put_effect_changes(ports);
+        for (effect, (port, sent_position)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
+            let follow_ups = Vec::from(port.change_queue(|queue| std::mem::take(&mut queue.calls)));
+            // Calls in the queue hold the effect's position back. So read the position only after
+            // `change_queue` has emptied the queue.
+            let next = port.position();
+            if next > *sent_position || !follow_ups.is_empty() {
+                *sent_position = next;
+                put(&mut self.frames, &Up::Position { effect, next, follow_ups }, &[]);
+            }
+            if let Some(failure) = lock(&port.error).take() {
+                put(&mut self.frames, &Up::EffectError { effect, failure }, &[]);
+            }
+        }
         for warning in lock(&ports.warnings).drain(..) {
             put(&mut self.frames, &Up::Warning(warning), &[]);
         }
@@ -115,22 +127,6 @@ impl Writer {
             }
             if let Some(offer) = lock(&port.offer).take() {
                 put(&mut self.frames, &Up::Offer { worker, offer }, &[]);
-            }
-        }
-    }
-
-    fn put_effect_changes(&mut self, ports: &Ports) {
-        for (effect, (port, sent_position)) in ports.effects.iter().zip(&mut self.positions).enumerate() {
-            let follow_ups = Vec::from(port.change_queue(|queue| std::mem::take(&mut queue.calls)));
-            // Calls in the queue hold the effect's position back. So read the position only after
-            // `change_queue` has emptied the queue.
-            let next = port.position();
-            if next > *sent_position || !follow_ups.is_empty() {
-                *sent_position = next;
-                put(&mut self.frames, &Up::Position { effect, next, follow_ups }, &[]);
-            }
-            if let Some(failure) = lock(&port.error).take() {
-                put(&mut self.frames, &Up::EffectError { effect, failure }, &[]);
             }
         }
     }

@@ -50,8 +50,7 @@ pub(crate) fn resume<D: Declaration>(shared: &Shared<D>, target: &str) -> Result
     };
     let courier = Courier { shared, ports: &ports, target };
     let old_position = courier.confirm_leads_and_ask_position().map_err(rejected)?;
-    let fits_outbox = courier.check_fit(old_position).is_ok();
-    if fits_outbox {
+    if courier.check_fit(old_position).is_ok() {
         return Err(rejected(format!("the channel to `{target}` hasn't halted")));
     }
     // Skip the outbox's messages that the receiver has applied already, and move the receiver's position to
@@ -105,8 +104,7 @@ impl<D: Declaration> Courier<'_, D> {
                 }
                 Err(reason) => {
                     // A halted channel keeps reporting its halt, and not this error.
-                    let is_halted = matches!(last_seen, LastSeen::HaltedAt(_));
-                    if !is_halted {
+                    if !matches!(last_seen, LastSeen::HaltedAt(_)) {
                         // The receiver may or may not have got the batch, so ask for its position again.
                         last_seen = LastSeen::Unknown;
                         self.note_problem(ChannelState::Waiting, reason);
@@ -141,9 +139,18 @@ impl<D: Declaration> Courier<'_, D> {
     /// Delivers the next batch, and returns the receiver's new position. If the outbox can't continue from
     /// that position (`check_fit`), the caller will halt the channel.
     fn deliver_and_check(&self, last_seen: LastSeen) -> Answer {
-        let position = match last_seen {
-            LastSeen::Fits(start) => self.deliver_from(start)?,
-            LastSeen::Unknown | LastSeen::HaltedAt(_) => self.ask_position_and_deliver()?,
+        let start = match last_seen {
+            LastSeen::Fits(start) => start,
+            // An empty batch only asks for the receiver's position.
+            LastSeen::Unknown | LastSeen::HaltedAt(_) => self.ask(Action::Deliver(Batch::default()))?,
+        };
+        let messages = self.with_outbox(|outbox| outbox.batch(start));
+        // An idle channel still asks, in order to notice a restored receiver.
+        let has_just_asked = last_seen != LastSeen::Fits(start);
+        let position = if messages.is_empty() && has_just_asked {
+            start
+        } else {
+            self.ask(Action::Deliver(Batch::new(start, &messages)))?
         };
         let fits_outbox = self.check_fit(position).is_ok();
         // If the channel has already halted at this position, don't ask for the proof below again.
@@ -169,26 +176,6 @@ impl<D: Declaration> Courier<'_, D> {
         format!("{mismatch}; a resume drops {already_applied} waiting messages, which it has applied")
     }
 
-    /// Sends the batch of messages that follows `start`, and returns the receiver's new position. Even an
-    /// empty batch is sent, to get that position. This lets an idle channel notice that the receiver was
-    /// restored from a backup.
-    fn deliver_from(&self, start: Position) -> Answer {
-        let messages = self.with_outbox(|outbox| outbox.batch(start));
-        self.ask(Action::Deliver(Batch::new(start, &messages)))
-    }
-
-    /// Asks for the receiver's position with an empty batch, and sends the messages that follow it, if there
-    /// are any. Returns the receiver's latest position.
-    fn ask_position_and_deliver(&self) -> Answer {
-        let start = self.ask(Action::Deliver(Batch::default()))?;
-        let messages = self.with_outbox(|outbox| outbox.batch(start));
-        // The batch is also empty if the position doesn't fit the outbox. The caller checks for that.
-        if messages.is_empty() {
-            return Ok(start);
-        }
-        self.ask(Action::Deliver(Batch::new(start, &messages)))
-    }
-
     /// Returns the receiver's position, after both ends have proved by a commit that they still lead.
     fn confirm_leads_and_ask_position(&self) -> Answer {
         let position = self.ask(Action::Confirm)?;
@@ -204,12 +191,8 @@ impl<D: Declaration> Courier<'_, D> {
         let route = route.ok_or("the service isn't connected: add it and its targets to `Channels`")?;
         let request = Request { sender: route.sender.as_str(), action };
         let response = route.deliver(self.target, &encode(&request))?;
-        match postcard::from_bytes::<Answer>(&response) {
-            Ok(answer) => answer,
-            Err(_) => {
-                Err("the receiver's answer is unreadable; run the same build on all servers".to_owned())
-            }
-        }
+        postcard::from_bytes(&response)
+            .map_err(|_| "the receiver's answer is unreadable; run the same build on all servers")?
     }
 
     fn with_outbox<T>(&self, read: impl FnOnce(&Outbox) -> T) -> T {
@@ -245,10 +228,7 @@ impl<D: Declaration> Courier<'_, D> {
             "the channel can't deliver"
         );
         self.with_progress(|progress| {
-            let since = match &progress.problem {
-                Some(earlier) => earlier.since,
-                None => Instant::now(),
-            };
+            let since = progress.problem.as_ref().map_or_else(Instant::now, |earlier| earlier.since);
             progress.problem = Some(Problem { state, reason, since });
         });
         self.wake_if_full();

@@ -48,7 +48,10 @@ fn answer<D: Declaration>(shared: &Shared<D>, request: &Request<'_>) -> Answer {
     writer.wait_for_earlier_entries(request.sender).map_err(unavailable)?;
     let entries = writer.entries_for(request)?;
     if !entries.is_empty() {
-        writer.log_and_wait(request.sender, &entries).map_err(unavailable)?;
+        let receipt = writer.append(&entries).map_err(unavailable)?;
+        // If the wait fails, the sender's next request waits for these entries first.
+        lock(&writer.ports.channels.last_receipts).insert(request.sender.to_owned(), receipt.clone());
+        writer.wait_until_processed(&receipt).map_err(unavailable)?;
     }
     Ok(writer.ports.channels.accepted_until(request.sender))
 }
@@ -119,14 +122,6 @@ impl<'a, D: Declaration> Writer<'a, D> {
         Ok(entries)
     }
 
-    /// Logs a sender's entries, and waits until the stages have handled them.
-    fn log_and_wait(&self, sender: &str, entries: &[Entry<'_>]) -> Result<(), CallError> {
-        let receipt = self.append(entries)?;
-        // If the wait below times out, the sender's next request resumes it, in `wait_for_earlier_entries`.
-        lock(&self.ports.channels.last_receipts).insert(sender.to_owned(), receipt.clone());
-        self.wait_until_processed(&receipt)
-    }
-
     /// Appends entries to the log, and returns the receipt of the last one. Retries after `Busy`, which
     /// occurs, for example, while a backup keeps the entries of channels out of the log.
     fn append(&self, entries: &[Entry<'_>]) -> Result<Receipt, CallError> {
@@ -147,8 +142,7 @@ impl<'a, D: Declaration> Writer<'a, D> {
                 return Some(Err(CallError::lost()));
             }
             let is_done = is_sequence_processed && !self.ports.has_ended.get();
-            let keep_waiting = None;
-            if is_done { Some(Ok(())) } else { keep_waiting }
+            is_done.then_some(Ok(()))
         })
     }
 

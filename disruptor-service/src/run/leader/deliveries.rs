@@ -29,11 +29,7 @@ impl DeliveryWriter {
         let is_due = is_channel_full || self.written_at.is_none_or(|at| at.elapsed() >= DELIVERED_INTERVAL);
         gate.set_full_channel_error(error_for_clients);
         // Wait until the previous write is processed or lost, or the same deliveries would be logged again.
-        if let Some(receipt) = &self.in_flight
-            && !gate.is_in_flight(receipt)
-        {
-            self.in_flight = None;
-        }
+        self.in_flight.take_if(|receipt| !gate.is_in_flight(receipt));
         if is_due && self.in_flight.is_none() {
             self.write_now(gate, ports);
         }

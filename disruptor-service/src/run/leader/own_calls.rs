@@ -13,7 +13,7 @@ use crate::base::error::CallError;
 use crate::base::failure::Failure;
 use crate::base::sync::{duration_nanos, lock, time};
 use crate::handler::follow_up::FollowUpCall;
-use crate::ring::effect_port::{EffectPort, FollowUpQueue};
+use crate::ring::effect_port::EffectPort;
 use crate::stages::MAX_DUE_CALLS;
 use crate::stored::effect_names::origin_of;
 use crate::stored::entry::{Entry, Origin, OwnCall};
@@ -146,17 +146,13 @@ impl OwnCalls {
                 // tick meanwhile.
                 let is_tick_in_flight = changes.are_in_flight && self.last_tick_reaches(due.plain);
                 if !is_tick_in_flight {
-                    self.write_tick(leading, at);
+                    let appended = leading.gate.append_at(Entry::Tick, Some(time(at)));
+                    self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
                 }
                 Ok(changes.wake_when_processed(leading, max_sleep))
             }
             Some(Firing::Calls) => self.write_scheduled_calls(leading, changes, due.call, now, max_sleep),
         }
-    }
-
-    fn write_tick<D: Declaration>(&mut self, leading: &Leading<'_, D>, at: u64) {
-        let appended = leading.gate.append_at(Entry::Tick, Some(time(at)));
-        self.tick = appended.ok().map(|receipt| Tick { time: at, receipt });
     }
 
     /// Writes the due scheduled calls, once the workers have listed them. Returns how long to sleep.
@@ -199,25 +195,17 @@ impl OwnCalls {
         now: u64,
         end: Sequence,
     ) -> Option<Vec<OwnCall>> {
-        if let Some(question) = self.pending_question(leading, end) {
+        // A worker answers only if it has a due call. So a question is outdated once no call is due, and also
+        // once the log has new entries.
+        if let Some(question) = self.open_question
+            && question.end == end
+            && leading.handle.ports.due().call <= question.due_by
+        {
             return self.take_answers(leading, question);
         }
         self.open_question = Some(Question { due_by: now, end });
         leading.handle.ask_feeder(|requests| requests.due_calls = Some(now));
         None
-    }
-
-    /// Returns the open question to the workers, unless it is outdated. `end` is the sequence after the last
-    /// entry that can change a state.
-    fn pending_question<D: Declaration>(&self, leading: &Leading<'_, D>, end: Sequence) -> Option<Question> {
-        let question = self.open_question?;
-        let has_new_entries = question.end != end;
-        if has_new_entries {
-            return None;
-        }
-        // A worker answers only if it has a due call. So the question is outdated once no call is due.
-        let is_any_call_due = leading.handle.ports.first_scheduled_call_due() <= question.due_by;
-        if is_any_call_due { Some(question) } else { None }
     }
 
     /// Takes one batch of due scheduled calls from the workers' answers to `question`, and records what
@@ -233,8 +221,7 @@ impl OwnCalls {
         let wanted_calls = self.next_batch_size(void_calls);
         // Each call may need a tick.
         let batch_limit = MAX_DUE_CALLS.min(leading.log.ring_size().div_ceil(2));
-        let max_calls = wanted_calls.min(batch_limit);
-        let calls = ports.take_due_calls(question.due_by, question.end, max_calls)?;
+        let calls = ports.take_due_calls(question.due_by, question.end, wanted_calls.min(batch_limit))?;
         self.open_question = None;
         self.last_batch_size = calls.len();
         self.void_calls_before_last_batch = void_calls;
@@ -260,13 +247,11 @@ impl OwnCalls {
         let mut sleep = NO_SLEEP_LIMIT;
         self.follow_ups.resize_with(effects.len(), FollowUps::default);
         for (port, follow_ups) in effects.iter().zip(&mut self.follow_ups) {
-            let retry_delay = follow_ups.write_next_batch(leading, port)?;
-            sleep = sleep.min(retry_delay);
+            sleep = sleep.min(follow_ups.write_next_batch(leading, port)?);
             if let Some(batch) = &follow_ups.in_flight {
                 // Wake up once the batch is processed. If it already is, `sleep` becomes zero, but only once:
                 // the next `write_next_batch` finds the batch committed, and takes it out of `in_flight`.
-                let batch_end = batch.receipt.sequence() + 1;
-                sleep = leading.wake_after(batch_end, sleep);
+                sleep = leading.wake_after(batch.receipt.sequence() + 1, sleep);
             }
         }
         Ok(sleep)
@@ -329,7 +314,13 @@ fn remove_logged_and_copy_next_batch<D: Declaration>(
 ) -> Result<Vec<OwnCall>, Failure> {
     let max_calls = MAX_FOLLOW_UPS.min(leading.log.ring_size());
     let calls: Vec<_> = port.change_queue(|queue| {
-        remove_logged_calls(queue, committed);
+        // An effect can run again for the same entry, and then repeats its calls. The queue is sorted by
+        // `cause`, so the calls up to `last_logged_cause` are the duplicates.
+        let duplicate_calls =
+            queue.last_logged_cause.map_or(0, |last| queue.calls.partition_point(|call| call.cause <= last));
+        // Both numbers count from the front of the queue, so the larger one includes the other.
+        let logged_calls = duplicate_calls.max(committed);
+        queue.calls.drain(..logged_calls);
         // The batch is a copy, because its calls stay in the queue until they are committed.
         queue.calls.iter().take(max_calls).cloned().collect()
     });
@@ -338,28 +329,6 @@ fn remove_logged_and_copy_next_batch<D: Declaration>(
     if let Some(position) = &port.stored_position {
         position.write().map_err(Failure::storage)?;
     }
-    Ok(follow_up_entries(leading, port, calls))
-}
-
-/// Removes from the queue the calls that the log already has. The first `committed_calls` have just been
-/// committed.
-fn remove_logged_calls(queue: &mut FollowUpQueue, committed_calls: usize) {
-    // An effect can run again for the same entry, and then repeats its calls. The queue is sorted by
-    // `cause`, so the calls up to `last_logged_cause` are the duplicates.
-    let duplicate_calls = match queue.last_logged_cause {
-        Some(last_logged) => queue.calls.partition_point(|call| call.cause <= last_logged),
-        None => 0,
-    };
-    // Both numbers count from the front of the queue, so the larger one includes the other.
-    let logged_calls = duplicate_calls.max(committed_calls);
-    queue.calls.drain(..logged_calls);
-}
-
-fn follow_up_entries<D: Declaration>(
-    leading: &Leading<'_, D>,
-    port: &EffectPort,
-    calls: Vec<FollowUpCall>,
-) -> Vec<OwnCall> {
     let stage_name = D::STAGES[port.stage].name;
     // An entry names its effect by a hash of the effect's id in the manifest, which survives a renaming.
     let effect = origin_of(&lock(&leading.handle.watch).planned.stage(stage_name).id);
@@ -370,5 +339,5 @@ fn follow_up_entries<D: Declaration>(
         input: call.input,
         tick_before: None,
     };
-    calls.into_iter().map(entry).collect()
+    Ok(calls.into_iter().map(entry).collect())
 }

@@ -96,7 +96,7 @@ impl SessionWriter {
         if let Some(closing) = &self.closing
             && gate.is_in_flight(closing)
         {
-            return Ok(wake_when_processed(leading, closing, max_sleep));
+            return Ok(leading.wake_after(closing.sequence() + 1, max_sleep));
         }
         self.closing = None;
 
@@ -104,7 +104,8 @@ impl SessionWriter {
         let max_entries = MAX_CLOSED_TOGETHER.min(log.ring_size());
         let closing_entries = lock(&handle.ports.sessions).begin_closing_due(now, max_entries);
         if closing_entries.is_empty() {
-            return Ok(time_to_next_deadline(&handle.ports, now, max_sleep));
+            let Some(deadline) = lock(&handle.ports.sessions).next_deadline() else { return Ok(max_sleep) };
+            return Ok(Duration::from_nanos(deadline.saturating_sub(now)).min(max_sleep));
         }
 
         // Scheduled calls that were due by `first_attempt_at` go first: `close_sessions` returns `Busy` until
@@ -114,24 +115,9 @@ impl SessionWriter {
             Ok(receipt) => {
                 self.first_attempt_at = None;
                 let closing = self.closing.insert(receipt);
-                Ok(wake_when_processed(leading, closing, max_sleep))
+                Ok(leading.wake_after(closing.sequence() + 1, max_sleep))
             }
             Err(error) => retry_after(error, max_sleep),
         }
     }
-}
-
-/// Makes the collector wake the supervisor once the receipt's entry is processed. Returns how long to sleep.
-fn wake_when_processed<D: Declaration>(
-    leading: &Leading<'_, D>,
-    receipt: &Receipt,
-    max_sleep: Duration,
-) -> Duration {
-    let after_entry = receipt.sequence() + 1;
-    leading.wake_after(after_entry, max_sleep)
-}
-
-fn time_to_next_deadline(ports: &Ports, now: u64, max_sleep: Duration) -> Duration {
-    let Some(deadline) = lock(&ports.sessions).next_deadline() else { return max_sleep };
-    Duration::from_nanos(deadline.saturating_sub(now)).min(max_sleep)
 }

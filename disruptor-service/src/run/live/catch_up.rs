@@ -32,16 +32,28 @@ impl<D: Declaration> Run<D> {
     /// calls this again. Once the replay has reached `goal.end`, the run goes live if this replica leads,
     /// and otherwise becomes a standby.
     pub(super) fn catch_up(&mut self) -> Result<Duration, RunError> {
-        self.retarget_if_elected();
+        // A standby's `goal.end` covers only what was committed when the run started, so a new leader
+        // extends it.
+        if !self.goal.leads && self.handle.ports.signals.leads.get() {
+            self.goal = CatchUpGoal { leads: true, end: self.log.next_sequence() };
+            self.shared.update(|current| {
+                current.status.phase = Phase::Recovering;
+                current.status.recovery_to = self.goal.end;
+            });
+        }
         self.apply_leaders_notes()?;
         self.follow_builds()?;
-        self.renew_target();
+        // A disk failure may have shortened the log since `goal.end` was set.
+        self.goal.end = self.log.next_sequence().min(self.goal.end);
+        self.handle.ports.wake_at_sequence.set(self.goal.end);
         if self.shared.gate.processed() < self.goal.end {
             // The collector, which sends the wake-up at `goal.end`, may be idle. A marker makes it run.
             self.handle.send_marker();
             return Ok(POLL_INTERVAL);
         }
-        self.end_replay();
+        let ports = &self.handle.ports;
+        ports.cancel_wake_at_sequence();
+        ports.signals.with_isolation(|it| it.end_recovery());
         if self.goal.leads {
             self.go_live()?;
             return Ok(Duration::ZERO);
@@ -56,18 +68,6 @@ impl<D: Declaration> Run<D> {
         Ok(POLL_INTERVAL)
     }
 
-    /// If this replica has just become the leader, extends the replay to the end of the log. A standby's
-    /// `goal.end` covers only what was committed when the run started.
-    fn retarget_if_elected(&mut self) {
-        if !self.goal.leads && self.handle.ports.signals.leads.get() {
-            self.goal = CatchUpGoal { leads: true, end: self.log.next_sequence() };
-            self.shared.update(|current| {
-                current.status.phase = Phase::Recovering;
-                current.status.recovery_to = self.goal.end;
-            });
-        }
-    }
-
     /// Applies what the leader has stored in the log's notes: its list of effects, its manifest, and its
     /// decisions to skip calls. Fails with `Replan` if a change in those notes requires a new run.
     fn apply_leaders_notes(&self) -> Result<(), RunError> {
@@ -78,20 +78,6 @@ impl<D: Declaration> Run<D> {
         Ok(())
     }
 
-    /// Arranges for the supervisor to be woken once the replay has reached `goal.end`.
-    fn renew_target(&mut self) {
-        // A disk failure may have shortened the log since `goal.end` was set.
-        self.goal.end = self.log.next_sequence().min(self.goal.end);
-        self.handle.ports.wake_at_sequence.set(self.goal.end);
-    }
-
-    /// Cancels the wake-up at `goal.end`, and tells the service's `Isolation` that the recovery is over.
-    fn end_replay(&self) {
-        let ports = &self.handle.ports;
-        ports.cancel_wake_at_sequence();
-        ports.signals.with_isolation(|it| it.end_recovery());
-    }
-
     /// After an upgrade, makes a standby adopt the leader's states. Once the leader has stored a suitable
     /// snapshot, this ends the run with [`RunError::Replan`], and the next run loads that snapshot.
     fn replan_to_adopt_snapshot(&mut self) -> Result<(), RunError> {
@@ -100,7 +86,14 @@ impl<D: Declaration> Run<D> {
         if self.shared.config.ignores_snapshots {
             return Ok(());
         }
-        let snapshot_end = self.newest_snapshot_end()?;
+        // The snapshots are stored in these notes, so the cached result is valid until a note changes.
+        let note_versions = NOTES.map(|name| self.log.note_version(name));
+        let snapshot_end = match self.cached_snapshot {
+            Some(cached) if cached.note_versions == note_versions => cached.end,
+            _ => read_newest_snapshot_end(&self.log)?,
+        };
+        self.cached_snapshot = Some(StoredSnapshot { note_versions, end: snapshot_end });
+
         let mut current = lock(&self.shared.current);
         // Only a snapshot that the new build has written will do.
         if snapshot_end <= new_build_from {
@@ -112,8 +105,7 @@ impl<D: Declaration> Run<D> {
         }
         // If an earlier run has already ended for this snapshot, the snapshot must be unusable. So wait for a
         // newer one.
-        let was_already_tried = current.last_adopted_snapshot_end == snapshot_end;
-        if was_already_tried {
+        if current.last_adopted_snapshot_end == snapshot_end {
             return Ok(());
         }
         current.last_adopted_snapshot_end = snapshot_end;
@@ -124,18 +116,6 @@ impl<D: Declaration> Run<D> {
     /// must then take a snapshot after `sequence`, and the standbys must load that snapshot.
     fn standby_needs_snapshot_after(&self) -> Option<Sequence> {
         lock(&self.handle.watch).standby_needs_snapshot_after(self.shared.build.id)
-    }
-
-    /// Returns the sequence at which the newest stored snapshot ends.
-    fn newest_snapshot_end(&mut self) -> Result<Sequence, Failure> {
-        // The snapshots are stored in these notes, so the cached result is valid until a note changes.
-        let note_versions = NOTES.map(|name| self.log.note_version(name));
-        let end = match self.cached_snapshot {
-            Some(cached) if cached.note_versions == note_versions => cached.end,
-            _ => read_newest_snapshot_end(&self.log)?,
-        };
-        self.cached_snapshot = Some(StoredSnapshot { note_versions, end });
-        Ok(end)
     }
 
     /// Makes the run live. The module's documentation gives the reasons for the order of the steps.
@@ -165,7 +145,7 @@ impl<D: Declaration> Run<D> {
             // Otherwise the clock has kept running, and may be ignoring a jump.
             self.log.steady_clock().restart(ports.time.get().cast_unsigned());
         }
-        self.shared.gate.connect(&self.log, ports.first_scheduled_call_due());
+        self.shared.gate.connect(&self.log, ports.due().call);
         let was_live = ports.is_live.set(true);
         assert!(!was_live, "a run goes live once");
     }
@@ -213,8 +193,7 @@ impl<D: Declaration> Run<D> {
         if !must_wait {
             return Ok(());
         }
-        let is_replicated = self.shared.wait_for_note_replication(&self.log);
-        if !is_replicated {
+        if !self.shared.wait_for_note_replication(&self.log) {
             // The service is stopping. `Replan` ends this run, and the supervisor then starts no new one.
             return Err(RunError::Replan);
         }
@@ -277,8 +256,7 @@ impl<D: Declaration> Run<D> {
             drop(gate.append(Entry::Version(version)));
         }
         let has_channels = !D::TARGETS.is_empty();
-        let has_overdue_call =
-            || self.handle.ports.first_scheduled_call_due() <= self.log.steady_clock().now();
+        let has_overdue_call = || self.handle.ports.due().call <= self.log.steady_clock().now();
         if has_channels && has_overdue_call() {
             // The overdue call may send messages, which carry the log's time. The tick moves that time to the
             // present; otherwise it would be the call's old due time. Messages with an old time can be lost:

@@ -27,8 +27,7 @@ const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(2);
 impl<D: Declaration> Run<D> {
     /// Does the leader's periodic work. Returns how long to sleep.
     pub(super) fn lead(&mut self, backoff: &mut Backoff) -> Result<Duration, Failure> {
-        let has_lost_entry = self.shared.gate.start_timeouts_and_check_for_loss();
-        if has_lost_entry {
+        if self.shared.gate.start_timeouts_and_check_for_loss() {
             // A caller may be waiting for an entry that a disk failure has lost. A marker makes the collector
             // run, and fail that caller.
             self.handle.send_marker();
@@ -55,19 +54,13 @@ impl<D: Declaration> Run<D> {
     fn request_snapshot(&mut self) {
         let shared = &self.shared;
         let ports = &self.handle.ports;
-        if let Some(receipt) = &self.snapshot_request_in_flight
-            && !shared.gate.is_in_flight(receipt)
-        {
-            self.snapshot_request_in_flight = None;
-        }
+        self.snapshot_request_in_flight.take_if(|receipt| !shared.gate.is_in_flight(receipt));
         ports.wake_at_calls_and_ticks.set(i64::MAX);
-        let is_in_progress = self.snapshot_request_in_flight.is_some() || ports.is_snapshotting.get();
-        if is_in_progress {
+        if self.snapshot_request_in_flight.is_some() || ports.is_snapshotting.get() {
             return;
         }
         let calls_and_ticks = ports.calls_and_ticks.get();
-        let is_wanted = self.is_snapshot_due(calls_and_ticks) || lock(&shared.commands).wants_snapshot;
-        if is_wanted {
+        if self.is_snapshot_due(calls_and_ticks) || lock(&shared.commands).wants_snapshot {
             self.log_snapshot_request(calls_and_ticks);
         } else {
             ports.wake_at_calls_and_ticks.set(self.snapshot_due_at_count());
@@ -129,13 +122,11 @@ impl<D: Declaration> Run<D> {
         let has_interval_passed = self.last_snapshot_request.at.elapsed() >= interval;
         // Each run starts the interval again, so frequent restarts could keep the interval from ever passing.
         // A run's first snapshot is therefore also due if the stored snapshot is missing or too old.
-        let is_first_snapshot_due = self.lacks_snapshot_within(interval) && !self.has_requested_snapshot;
+        let newest = lock(&self.shared.current).status.snapshot;
+        let is_first_snapshot_due = newest
+            .is_none_or(|newest| newest.time.elapsed().is_ok_and(|age| age >= interval))
+            && !self.has_requested_snapshot;
         has_interval_passed || is_first_snapshot_due
-    }
-
-    fn lacks_snapshot_within(&self, age: Duration) -> bool {
-        let Some(newest) = lock(&self.shared.current).status.snapshot else { return true };
-        newest.time.elapsed().is_ok_and(|elapsed| elapsed >= age)
     }
 
     /// Asks the collector to log any new hashes, and syncs the positions of the effects.

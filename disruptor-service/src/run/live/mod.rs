@@ -213,7 +213,9 @@ impl<D: Declaration> Run<D> {
     /// Describes why a stage has stopped the ring without recording a failure. There are three causes: an
     /// effect has returned an error, a stage's process has died, or a hook has panicked.
     fn explain_stopped_ring(&self, stopped: &disruptor_pipeline::Failure) -> Failure {
-        let effect_error = self.take_effect_error(stopped.stage());
+        let mut effects = self.handle.ports.effects.iter();
+        let effect = effects.find(|effect| D::STAGES[effect.stage].name == stopped.stage());
+        let effect_error = effect.and_then(|effect| lock(&effect.error).take());
         // An effect may have left an error behind, and panicked later. Then the panic has stopped the ring,
         // not `effect_error`.
         if let Some(error) = effect_error
@@ -225,12 +227,6 @@ impl<D: Declaration> Run<D> {
         // The only other cause is a panic, which counts as `Effect` whatever the kind of the stage.
         let kind = if has_process_died { FailureKind::Process } else { FailureKind::Effect };
         Failure::new(kind, stopped.cause()).in_stage(stopped.stage())
-    }
-
-    /// Takes the error that the stage with this name has left in its port, if the stage is an effect.
-    fn take_effect_error(&self, stage: &str) -> Option<Failure> {
-        let effect = self.handle.ports.effects.iter().find(|effect| D::STAGES[effect.stage].name == stage)?;
-        lock(&effect.error).take()
     }
 
     /// Takes a snapshot without appending an `Entry::Snapshot` to the log. Waits until the snapshot is
@@ -251,10 +247,7 @@ impl<D: Declaration> Run<D> {
     /// Waits until `is_done` returns true, the deadline passes or the run fails.
     fn wait(&mut self, deadline: Option<Instant>, follow_ups: FollowUps, is_done: &dyn Fn() -> bool) {
         let is_past_deadline = || deadline.is_some_and(|deadline| Instant::now() >= deadline);
-        loop {
-            if is_done() || self.has_failed() || is_past_deadline() {
-                return;
-            }
+        while !is_done() && !self.has_failed() && !is_past_deadline() {
             let leading = Leading::new(&self.shared, &self.handle, &self.log);
             if follow_ups == FollowUps::Write
                 && let Err(failure) = self.own_calls.write_follow_ups(&leading)

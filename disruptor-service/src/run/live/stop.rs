@@ -23,15 +23,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// vain.
 const FOLLOW_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a wait for the effects has ended.
-#[derive(PartialEq, Eq)]
-enum EffectsWait {
-    /// The effects have finished, the deadline has passed, or the run has failed.
-    Over,
-    /// An effect has work, but none makes progress.
-    Stuck,
-}
-
 impl<D: Declaration> Run<D> {
     /// Ends the run. `stop` is the kind of stop that was requested, or `None` if the run has failed.
     pub(crate) fn stop(mut self, stop: Option<Stop>) -> Result<(), RunError> {
@@ -48,18 +39,15 @@ impl<D: Declaration> Run<D> {
     /// the next start has nothing to replay.
     pub(super) fn finish_calls(&mut self, stop: Stop) {
         match stop {
-            Stop::Detach => self.finish_committed_calls(),
+            Stop::Detach => {
+                let shared = Arc::clone(&self.shared);
+                // The other entries may never be committed, because this replica no longer leads.
+                let end = self.log.committed();
+                let deadline = Instant::now().checked_add(DRAIN_TIMEOUT);
+                self.wait(deadline, FollowUps::Leave, &|| shared.gate.processed() >= end);
+            }
             Stop::Graceful => self.finish_gracefully(),
         }
-    }
-
-    /// Waits only for the calls that are already committed. If this leader was replaced, its other calls will
-    /// never be committed.
-    fn finish_committed_calls(&mut self) {
-        let shared = Arc::clone(&self.shared);
-        let end = self.log.committed();
-        let deadline = Instant::now().checked_add(DRAIN_TIMEOUT);
-        self.wait(deadline, FollowUps::Leave, &|| shared.gate.processed() >= end);
     }
 
     /// Waits for all calls in flight and for their effects, and then saves what the next start needs.
@@ -68,24 +56,32 @@ impl<D: Declaration> Run<D> {
         let deadline = Instant::now().checked_add(self.shared.config.timeout);
         let gate = Arc::clone(&self.shared.gate);
         let ports = Arc::clone(&self.handle.ports);
-        if self.wait_for_effects(&gate, &ports, end, deadline) == EffectsWait::Stuck {
+        if !self.wait_for_effects(&gate, &ports, end, deadline) {
             // The effect would block the snapshot too, so write none. The next start runs that effect again.
             return;
         }
-        self.wait_for_follow_ups(&gate, &ports, deadline);
+        // The snapshot should include the calls that the effects have made.
+        // Wait only briefly, because a chain of such calls may never end.
+        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
+        let earlier_deadline = deadline.map_or(drain_deadline, |deadline| deadline.min(drain_deadline));
+        // `changes_end` is read at each check, because the wait logs further follow-up calls.
+        let is_done = || is_all_handled(&gate, &ports, gate.changes_end());
+        self.wait(Some(earlier_deadline), FollowUps::Write, &is_done);
         self.log_channel_deliveries(&gate, &ports, deadline);
         self.write_snapshot_and_hashes(&ports, deadline);
     }
 
     /// Waits until the stages, and then the effects, have handled the entries below `end`. Gives up if an
     /// effect is stuck.
+    ///
+    /// Returns false if an effect is stuck.
     fn wait_for_effects(
         &mut self,
         gate: &Gate<D::Reply>,
         ports: &Ports,
         end: Sequence,
         deadline: Option<Instant>,
-    ) -> EffectsWait {
+    ) -> bool {
         let watchdog = EffectWatchdog::new(ports, gate);
         let are_stages_done = || gate.processed() >= end;
         self.wait(deadline, FollowUps::Write, &|| are_stages_done() || watchdog.is_stuck());
@@ -96,20 +92,7 @@ impl<D: Declaration> Run<D> {
         let are_effects_done = || is_all_handled(gate, ports, end);
         self.wait(deadline, FollowUps::Write, &|| are_effects_done() || watchdog.is_stuck());
 
-        if !are_effects_done() && watchdog.is_stuck() { EffectsWait::Stuck } else { EffectsWait::Over }
-    }
-
-    /// Waits until the calls that the effects have made are handled, so that the snapshot includes them too.
-    fn wait_for_follow_ups(&mut self, gate: &Gate<D::Reply>, ports: &Ports, deadline: Option<Instant>) {
-        // Wait only briefly, because a chain of such calls may never end.
-        let drain_deadline = Instant::now() + DRAIN_TIMEOUT;
-        let earlier_deadline = match deadline {
-            Some(stop_deadline) => stop_deadline.min(drain_deadline),
-            None => drain_deadline,
-        };
-        // `changes_end` is read at each check, because the wait logs further follow-up calls.
-        let is_done = || is_all_handled(gate, ports, gate.changes_end());
-        self.wait(Some(earlier_deadline), FollowUps::Write, &is_done);
+        are_effects_done() || !watchdog.is_stuck()
     }
 
     /// Logs which messages to other services have been delivered, and waits until the stages have handled the
@@ -123,41 +106,20 @@ impl<D: Declaration> Run<D> {
 
     /// Takes the run's last snapshot, and has the collector log its remaining hashes.
     fn write_snapshot_and_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
-        // This only sets a flag for the collector. `wait_for_hashes` makes the collector run.
-        self.ask_for_new_hashes(ports);
-        let replay_time = self.wait_for_snapshot_replay(ports);
-        let deadline = deadline.and_then(|deadline| deadline.checked_add(replay_time));
-        self.write_last_snapshot(ports, deadline);
-        self.wait_for_hashes(ports, deadline);
-    }
-
-    /// Asks the collector to log its pending hashes, if there were calls or ticks since `make_checkpoint`
-    /// last ran. Never withdraws an earlier request.
-    fn ask_for_new_hashes(&self, ports: &Ports) {
+        // This only sets a flag for the collector. The marker below makes the collector run.
         let has_new_work = ports.calls_and_ticks.get() > self.last_checkpoint.calls_and_ticks;
         ports.must_log_all_hashes.set(has_new_work || ports.must_log_all_hashes.get());
-    }
-
-    /// A snapshot in progress may be replaying the log to compute its states. This waits until that replay
-    /// ends, and returns how long it has waited.
-    fn wait_for_snapshot_replay(&mut self, ports: &Ports) -> Duration {
+        // A snapshot in progress may be replaying the log to compute its states.
         let wait_began = Instant::now();
         // There is no deadline (`None`), because the replay's first step, loading an older snapshot, can't be
         // interrupted. After that step, a stop of the service ends the replay at its next entry.
         self.wait(None, FollowUps::Write, &|| !ports.is_replaying.get());
-        wait_began.elapsed()
-    }
-
-    /// Waits for any snapshot in progress, and then takes a new one if the run has seen a call or a tick.
-    fn write_last_snapshot(&mut self, ports: &Ports, deadline: Option<Instant>) {
+        let replay_time = wait_began.elapsed();
+        let deadline = deadline.and_then(|deadline| deadline.checked_add(replay_time));
         self.wait(deadline, FollowUps::Write, &|| !ports.is_snapshotting.get());
         if ports.calls_and_ticks.get() > 0 {
             self.write_unlogged_snapshot(deadline);
         }
-    }
-
-    /// Waits until the collector has logged the hashes that it was asked for.
-    fn wait_for_hashes(&mut self, ports: &Ports, deadline: Option<Instant>) {
         // The collector runs only when a slot reaches it, and clears `must_log_all_hashes` once it has logged
         // the hashes.
         self.handle.send_marker();
@@ -201,10 +163,7 @@ impl<D: Declaration> Run<D> {
         // `gate` already refuses clients' calls. From here on, it refuses the service's own entries too. This
         // also closes the clients' connections.
         shared.gate.disconnect();
-        match error {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
+        error.map_or(Ok(()), Err)
     }
 }
 

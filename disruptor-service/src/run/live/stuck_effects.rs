@@ -40,17 +40,11 @@ impl<D: Declaration> Run<D> {
         stalls.iter().flatten().any(|stall| stall.since.elapsed() >= MAX_STALL_IN_RECOVERY)
     }
 
-    /// Whether this run isn't live yet, and waits for a stuck effect of its own.
-    fn is_recovery_held_up(&self) -> bool {
-        // A side run has all the effects, so none can hold this run up.
-        let has_own_effects = self.side_run.is_none();
-        !self.handle.ports.is_live.get() && has_own_effects && self.has_stuck_effect()
-    }
-
     /// If a stuck effect holds up the recovery, tries to turn this run into a side run. On success, returns
     /// the effects' ports, with which the caller must start a new main run.
     pub(crate) fn become_side_run_if_stuck(&mut self) -> Option<Arc<[EffectPort]>> {
-        if !self.is_recovery_held_up() {
+        // A run that has a side run has left its effects to that.
+        if self.handle.ports.is_live.get() || self.side_run.is_some() || !self.has_stuck_effect() {
             return None;
         }
         let ports = &self.handle.ports;
@@ -61,8 +55,7 @@ impl<D: Declaration> Run<D> {
             ports.fail(RunError::Replan);
             return None;
         }
-        let has_become_side_run = ports.side_run.set_aside(|| self.shared.gate.processed());
-        if !has_become_side_run {
+        if !ports.side_run.set_aside(|| self.shared.gate.processed()) {
             // Either this is a side run already, or its collector is in the middle of a batch. The batch must
             // end first, so that two runs never answer calls at once.
             return None;

@@ -79,8 +79,13 @@ impl Binary {
     ///
     /// The postcard bytes that a client has sent for such a value can then be logged as they are.
     pub fn is_stored_unchecked<T: Encode>(value: &T) -> bool {
-        // The unchecked type must be `T` itself, and not just the type of one of the value's fields.
-        last_unchecked_type_when_encoding(value) == type_name::<T>()
+        // The unchecked type must be `T` itself, and not just the type of one of the value's fields. The
+        // `encode` of an unchecked type writes its name to this thread-local, because the `Encode` trait has
+        // no other way to report it.
+        LAST_UNCHECKED_BINARY.set("");
+        // Only that name matters, so ignore the bytes, an error and a panic.
+        let _ = catch_panic(|| with_read_back(|| EncodeBuffer::new().encode(value).is_ok()));
+        LAST_UNCHECKED_BINARY.get() == type_name::<T>()
     }
 
     /// Checks a reply before it travels in this format.
@@ -89,23 +94,9 @@ impl Binary {
     /// Fails if it wouldn't read back the same, or as [`refusing_json`](Self::refusing_json) does.
     #[inline]
     pub fn check_reply(buffer: &mut EncodeBuffer, reply: &impl Encode) -> Result<(), BoxError> {
-        match Self::refusing_json(|| encode_and_check_reply(buffer, reply)) {
-            Ok(Ok(_unused_bytes)) => Ok(()),
-            Ok(Err(failed_check)) => Err(failed_check.into()),
-            Err(stored_as_json) => Err(stored_as_json.into()),
-        }
+        Self::refusing_json(|| encode_and_check_reply(buffer, reply))??;
+        Ok(())
     }
-}
-
-/// Encodes the value, and returns the name of the last type with `stored_as_binary!(unchecked: …)` that was
-/// encoded along the way. Returns `""` if there was none.
-fn last_unchecked_type_when_encoding(value: &impl Encode) -> &'static str {
-    // The `encode` of an unchecked type writes its name to this thread-local, because the `Encode` trait has
-    // no other way to report it.
-    LAST_UNCHECKED_BINARY.set("");
-    // Only that name matters, so ignore the bytes, an error and a panic.
-    let _ = catch_panic(|| with_read_back(|| EncodeBuffer::new().encode(value).is_ok()));
-    LAST_UNCHECKED_BINARY.get()
 }
 
 /// Runs `read` on the bytes. Fails if it needs more than `max_stack_bytes` of stack, or leaves bytes unread.

@@ -115,6 +115,7 @@ fn is_hash_set(type_name: &str) -> bool {
 }
 
 /// One pass over a value.
+#[derive(Default)]
 pub(super) struct Walk {
     is_human_readable: bool,
     keeps_order: bool,
@@ -132,15 +133,7 @@ pub(super) struct Walk {
 impl Walk {
     #[inline]
     pub(super) fn new(is_human_readable: bool) -> Self {
-        Self {
-            is_human_readable,
-            keeps_order: false,
-            type_name: "",
-            container_depth: 0,
-            total_depth: 0,
-            saw_number_or_bool: false,
-            trace: None,
-        }
+        Self { is_human_readable, ..Self::default() }
     }
 
     /// Makes the order of sequences count, unless the name of their type shows that they are hash sets.

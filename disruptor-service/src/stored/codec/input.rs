@@ -24,10 +24,7 @@ pub(crate) fn is_same_input<D: Declaration>(one: &[u8], other: &[u8]) -> bool {
     if one == other {
         return true;
     }
-    let compare = || {
-        let Some(fingerprint) = fingerprint_of::<D>(one) else { return false };
-        fingerprint_of::<D>(other) == Some(fingerprint)
-    };
+    let compare = || fingerprint_of::<D>(one).is_some_and(|own| fingerprint_of::<D>(other) == Some(own));
     // If a decoder or an encoder panics, the inputs count as different.
     catch_panic(compare).unwrap_or(false)
 }
@@ -69,8 +66,12 @@ impl<D: Declaration> InputChecker<D> {
         if always_reads_back::<D::Input>() {
             return buffer.encode(input).map_err(refuse);
         }
-        let Encoded { bytes, is_known_to_decode } = encode_checked::<D>(buffer, input)?;
-        if !is_known_to_decode {
+        LAST_CHECKED_TYPE.set("");
+        let encoded = catch_panic(|| with_read_back(|| buffer.encode(input)));
+        let bytes =
+            encoded.map_err(|panicked| refuse(format_args!("its encoder {panicked}")))?.map_err(refuse)?;
+        // The bytes are known to decode only if the input's own type was read back, and not just a field's.
+        if LAST_CHECKED_TYPE.get() != type_name::<D::Input>() {
             self.check(bytes)?;
         }
         Ok(bytes)
@@ -94,35 +95,6 @@ impl<D: Declaration> InputChecker<D> {
         D::decode_input(event, bytes)?;
         Ok(D::input(event))
     }
-}
-
-/// The bytes of an input.
-struct Encoded<'b> {
-    bytes: &'b [u8],
-    /// Whether the input's `encode` has already checked that the bytes decode.
-    is_known_to_decode: bool,
-}
-
-/// Encodes an input. If the encoder fails or panics, the error says why the input can't be stored.
-///
-/// The result's `is_known_to_decode` is true if `encode` has checked that the bytes read back as the same
-/// value. A macro-generated `encode` can make that check, but a hand-written one doesn't.
-#[inline]
-fn encode_checked<'b, D: Declaration>(
-    buffer: &'b mut EncodeBuffer,
-    input: &D::Input,
-) -> Result<Encoded<'b>, String> {
-    // After a successful check, `encode` stores its type's name in this thread-local. Clear any earlier name.
-    LAST_CHECKED_TYPE.set("");
-    let bytes = match catch_panic(|| with_read_back(|| buffer.encode(input))) {
-        Ok(Ok(bytes)) => bytes,
-        Ok(Err(error)) => return Err(refuse(error)),
-        Err(panicked) => return Err(refuse(format_args!("its encoder {panicked}"))),
-    };
-    // Another type's name means that only a field of the input was checked. An empty name means that nothing
-    // was checked.
-    let is_known_to_decode = LAST_CHECKED_TYPE.get() == type_name::<D::Input>();
-    Ok(Encoded { bytes, is_known_to_decode })
 }
 
 /// Whether `T` is one of the types whose encoding `disruptor_journal` implements. Every value of these types

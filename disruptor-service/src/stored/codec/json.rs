@@ -50,25 +50,23 @@ impl Format for Json {
             );
         }
         match read {
-            Ok(read) => explain_difference(written, read),
+            Ok(read) => {
+                let Difference { path, has_lost_some } = written.deepest_difference(read);
+                let field = name_in_message(path);
+                if has_lost_some {
+                    format!(
+                        "{field} is a `Some` that JSON stores as `null`, so it would read back as `None`: \
+                         use an enum instead of the `Option`, {OR_BINARY}"
+                    )
+                } else {
+                    format!(
+                        "{field} would read back as a different value: give an untagged enum a tag, and \
+                         check that serde's other attributes read what they write"
+                    )
+                }
+            }
             Err(error) => explain_error(written, error),
         }
-    }
-}
-
-/// Says why a value reads back as another one, and how to fix that.
-fn explain_difference(written: &Trace, read: &Trace) -> String {
-    match written.deepest_difference(read) {
-        Difference { path, has_lost_some: true } => format!(
-            "{} is a `Some` that JSON stores as `null`, so it would read back as `None`: use an enum \
-             instead of the `Option`, {OR_BINARY}",
-            name_in_message(path)
-        ),
-        Difference { path, has_lost_some: false } => format!(
-            "{} would read back as a different value: give an untagged enum a tag, and check that \
-             serde's other attributes read what they write",
-            name_in_message(path)
-        ),
     }
 }
 

@@ -184,7 +184,7 @@ fn encode_with_check<F: Format, T: Serialize + DeserializeOwned>(
     if buffer.capacity() <= MAX_KEPT_BUFFER_BYTES {
         BUFFER.set(buffer);
     }
-    // `input::encode_checked` reads this name, to learn that the check has covered the whole input.
+    // `InputChecker::encode` reads this name, to learn that the check has covered the whole input.
     LAST_CHECKED_TYPE.set(type_name::<T>());
     Ok(())
 }
@@ -255,11 +255,10 @@ fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
     F::write(value, &mut *into)?;
     let read_result =
         catch_panic(|| F::read::<T>(&into[start..])).map_err(|panicked| format!("its decoder {panicked}"))?;
-    let reads_back_same = match &read_result {
-        Ok(copy) => Walk::new(F::IS_HUMAN_READABLE).fingerprint(copy)? == fingerprint,
-        Err(_) => false,
-    };
-    if reads_back_same { Ok(()) } else { Err(explain::<F, T>(value, read_result)) }
+    match &read_result {
+        Ok(copy) if Walk::new(F::IS_HUMAN_READABLE).fingerprint(copy)? == fingerprint => Ok(()),
+        _ => Err(explain::<F, T>(value, read_result)),
+    }
 }
 
 /// Builds the error for a value that doesn't read back the same. `read` is the result of decoding the bytes
@@ -267,17 +266,8 @@ fn write_checked<F: Format, T: Serialize + DeserializeOwned>(
 #[cold]
 fn explain<F: Format, T: Serialize>(written: &T, read: Result<T, BoxError>) -> BoxError {
     let trace = |value: &T| Walk::new(F::IS_HUMAN_READABLE).trace(value);
-    let message = match &read {
-        Ok(other_value) => {
-            let read_trace = trace(other_value);
-            F::explain(&trace(written), Ok(&read_trace))
-        }
-        Err(error) => {
-            let reason = error.to_string();
-            F::explain(&trace(written), Err(reason.as_str()))
-        }
-    };
-    message.into()
+    let read = read.as_ref().map(trace).map_err(ToString::to_string);
+    F::explain(&trace(written), read.as_ref().map_err(String::as_str)).into()
 }
 
 #[cfg(test)]

@@ -97,7 +97,23 @@ impl TypeHistory {
             admission.check(&new, types);
             record_as_current(new, types);
         }
-        fail_if_any(&admission.refused)
+        if admission.refused.is_empty() {
+            return Ok(());
+        }
+        let (mut listed, mut calls) = (Vec::new(), Vec::new());
+        for (path, Refused { reason, confirmation }) in admission.refused.iter().take(MAX_LISTED_BREAKS) {
+            listed.push(format!("`{path}` {reason}"));
+            calls.push(format!("`accept_type_change({confirmation:?})`"));
+        }
+        if admission.refused.len() > MAX_LISTED_BREAKS {
+            listed.push(format!("{} more", admission.refused.len() - MAX_LISTED_BREAKS));
+        }
+        Err(format!(
+            "this build's types can't read the stored ones: {}; if the build does read that data, or none is \
+         stored, call {}",
+            listed.join("; "),
+            calls.join(" and ")
+        ))
     }
 }
 
@@ -145,11 +161,6 @@ struct NewType<'a> {
 }
 
 impl NewType<'_> {
-    /// Whether this part is the JSON inside an input of bytes or text, which is logged as the client sent it.
-    fn is_raw_input(&self) -> bool {
-        self.name == RAW_INPUT
-    }
-
     fn is_among(&self, types: &[RecordedType]) -> bool {
         types.iter().any(|old| old.stored == self.stored)
     }
@@ -170,8 +181,7 @@ impl Admission<'_> {
         let will_be_appended = !new.is_among(types);
         let type_count = types.len();
         for (index, old) in self.types_to_compare(new, types).iter_mut().enumerate() {
-            let is_last = index + 1 == type_count;
-            let is_direct_predecessor = is_last && will_be_appended;
+            let is_direct_predecessor = index + 1 == type_count && will_be_appended;
             let breaks = old.stored.breaks(&new.stored, is_direct_predecessor, new.name);
             self.judge(breaks, old, &all_confirmed);
         }
@@ -189,7 +199,7 @@ impl Admission<'_> {
         // The later types can be left out only if recovery checks their data instead: it decodes the log, and
         // stops at a value that this build can't read. Recovery doesn't decode a raw input (JSON inside bytes
         // or text), which only a stage parses.
-        let recovery_checks_data = self.rollback == Rollback::JudgedByData && !new.is_raw_input();
+        let recovery_checks_data = self.rollback == Rollback::JudgedByData && new.name != RAW_INPUT;
         if !recovery_checks_data {
             return types;
         }
@@ -253,24 +263,4 @@ fn required_confirmation(path: &str, reason: &str, confirmed: &BTreeSet<(String,
     // from confirming this change too.
     let number = other_changes + 1;
     if number == 1 { path.to_owned() } else { format!("{path}#{number}") }
-}
-
-fn fail_if_any(refused: &BTreeMap<String, Refused>) -> Result<(), String> {
-    if refused.is_empty() {
-        return Ok(());
-    }
-    let (mut listed, mut calls) = (Vec::new(), Vec::new());
-    for (path, Refused { reason, confirmation }) in refused.iter().take(MAX_LISTED_BREAKS) {
-        listed.push(format!("`{path}` {reason}"));
-        calls.push(format!("`accept_type_change({confirmation:?})`"));
-    }
-    if refused.len() > MAX_LISTED_BREAKS {
-        listed.push(format!("{} more", refused.len() - MAX_LISTED_BREAKS));
-    }
-    Err(format!(
-        "this build's types can't read the stored ones: {}; if the build does read that data, or none is \
-         stored, call {}",
-        listed.join("; "),
-        calls.join(" and ")
-    ))
 }

@@ -11,6 +11,7 @@ mod message;
 mod types;
 
 use disruptor_journal::{BoxError, Decode};
+use disruptor_shape::{Format, Shape};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 
 pub(crate) use history::{FieldCheck, INPUT, RAW_INPUT, REPLY, Rollback, STATE_PREFIX, TypeHistory};
@@ -98,6 +99,12 @@ impl<C: StoredSchema, M> StoredSchema for Input<C, M> {}
 
 macro_rules! plain {
     ($($type:ty),*) => {$(
+        impl Shaped for $type {
+            fn stored_type() -> StoredType {
+                StoredType::Plain(Shape::read_by::<Self>(Format::Binary))
+            }
+        }
+
         impl StoredSchema for $type {
             fn codec() -> Codec {
                 Codec::new(Self::stored_type)

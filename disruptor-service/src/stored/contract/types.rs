@@ -110,18 +110,6 @@ impl<T: Shaped, E: Shaped> Shaped for Result<T, E> {
     }
 }
 
-macro_rules! plain {
-    ($($type:ty),*) => {$(
-        impl Shaped for $type {
-            fn stored_type() -> StoredType {
-                StoredType::Plain(Shape::read_by::<Self>(Format::Binary))
-            }
-        }
-    )*};
-}
-
-plain!((), String, Vec<u8>, u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64);
-
 /// The functions of [`Shaped`], for a type that may lack that trait.
 #[derive(Clone, Copy, Debug)]
 pub struct Codec {
