@@ -3,12 +3,15 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use disruptor_engine::lock;
 use disruptor_service::simulation::{Fault, Random};
 use disruptor_service::{
     BoxError, CallError, Error, FailureKind, Input, Simulation, State, disruptor, state_as_binary,
     state_as_json, stored_as_binary, stored_as_json,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::support::{Operate, Prepare, temporary};
 
 /// Declares a build of a till. `$add` returns what a command adds to the state's `total`.
 macro_rules! build {
@@ -68,9 +71,8 @@ fn refusal<T>(started: Result<T, Error>) -> String {
 
 /// Returns a service's files from just after an answer, before the log has its hash.
 fn crashed_after_answer() -> tempfile::TempDir {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let till = first::till().start(&scratch).expect("started");
-    assert_eq!(till.call(&first::Command::Pay { cents: 100 }).expect("a reply").value, 100);
+    let (scratch, till) = first::till().fresh();
+    assert_eq!(till.reply(&first::Command::Pay { cents: 100 }), 100);
     // Unlike a stop, this takes no snapshot, and logs no hashes.
     till.detach();
     scratch
@@ -91,7 +93,7 @@ fn another_build_neither_changes_nor_skips_the_last_answer() {
     assert!(refusal(broken::till().skip(0).start(&scratch)).contains("can't be skipped"));
     assert!(refusal(broken::till().force_skip(0).start(&scratch)).contains("already handled"));
     let till = richer::till().start(&scratch).expect("it gives the same answer");
-    assert_eq!(till.call(&richer::Command::Count).expect("a reply").value, 100);
+    assert_eq!(till.reply(&richer::Command::Count), 100);
 }
 
 #[test]
@@ -103,13 +105,13 @@ fn after_a_power_loss_only_the_same_build_replays_unrecorded_answers_unasked() {
     let Err(Error::Failed(failure)) = dearer::till().start(&other) else { panic!("it can't know") };
     assert_eq!((failure.kind, failure.sequence), (FailureKind::Unverified, Some(0)));
     let till = dearer::till().accept_divergence(0).start(&other).expect("the operator has decided");
-    assert_eq!(till.call(&dearer::Command::Pay { cents: 0 }).expect("a reply").value, 102);
+    assert_eq!(till.reply(&dearer::Command::Pay { cents: 0 }), 102);
 }
 
 #[test]
 fn a_confirmed_change_hides_no_other() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    binary::till().start(&scratch).expect("started").call(&binary::Command::Credit(100)).expect("a reply");
+    let scratch = temporary();
+    binary::till().started(&scratch).answer(&binary::Command::Credit(100));
     let reason = refusal(shifted::till().accept_type_change("input.Debit").start(&scratch));
     assert!(reason.contains("`input.Credit` has moved") && reason.contains("is now u32"), "{reason}");
     assert!(refusal(first::till().start(&scratch)).contains("`state.book` is stored as postcard"));
@@ -117,11 +119,11 @@ fn a_confirmed_change_hides_no_other() {
 
 #[test]
 fn a_rollback_loses_no_field_of_a_state() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    first::till().start(&scratch).expect("started").call(&first::Command::Pay { cents: 1 }).expect("a reply");
+    let scratch = temporary();
+    first::till().started(&scratch).answer(&first::Command::Pay { cents: 1 });
     for tip in [0, 5] {
-        let till = richer::till().start(&scratch).expect("started");
-        till.call(&richer::Command::Pay { cents: 1, tip }).expect("a reply");
+        let till = richer::till().started(&scratch);
+        till.answer(&richer::Command::Pay { cents: 1, tip });
         drop(till);
         assert_eq!(first::till().start(&scratch).is_ok(), tip == 0);
     }
@@ -146,8 +148,8 @@ fn a_change_that_serde_hides_is_found_in_the_data() {
         1
     });
     build!(new, stored_as_json { Shut }, state_as_json { total: u64, #[serde(flatten)] door: Option<OnlyOpen> }, |_, _| 1);
-    let scratch = tempfile::tempdir().expect("a directory");
-    old::till().start(&scratch).expect("started").call(&old::Command::Shut).expect("a reply");
+    let scratch = temporary();
+    old::till().started(&scratch).answer(&old::Command::Shut);
     assert!(refusal(new::till().start(&scratch)).contains("would ignore `state.book.Shut`"));
 }
 
@@ -181,16 +183,15 @@ fn a_client_cannot_send_a_message() {
         };
         < journal -> open >
     }
-    let scratch = tempfile::tempdir().expect("a directory");
-    let door = Door {}.service().sessions(std::time::Duration::MAX).start(&scratch).expect("started");
+    let (_scratch, door) = Door {}.service().sessions(std::time::Duration::MAX).fresh();
     let message = Input::Message(7);
     let is_refused =
         |error| matches!(error, Some(CallError::Invalid { reason }) if reason.contains("only a service"));
     assert!(is_refused(door.call(&message).err()));
-    assert!(is_refused(door.request().id("a").call(&message).err()));
+    assert!(is_refused(door.call_once("a", &message).err()));
     assert!(is_refused(door.call_batch(&[Input::Call(1), message]).err()));
     assert!(is_refused(door.open_session(None).expect("opened").send(&message).err()));
-    assert_eq!(door.call(&Input::Call(3)).expect("a reply").value, 3);
+    assert_eq!(door.reply(&Input::Call(3)), 3);
 }
 
 #[test]
@@ -200,12 +201,12 @@ fn a_state_that_shares_data_with_its_clones_is_not_recovered() {
 
     impl State for Balance {
         fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
-            into.extend(self.0.lock().unwrap().to_le_bytes());
+            into.extend(lock(&self.0).to_le_bytes());
             Ok(())
         }
 
         fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
-            *self.0.lock().unwrap() = u64::from_le_bytes(bytes.try_into()?);
+            *lock(&self.0) = u64::from_le_bytes(bytes.try_into()?);
             Ok(())
         }
     }
@@ -216,14 +217,14 @@ fn a_state_that_shares_data_with_its_clones_is_not_recovered() {
         reply: done: ();
         book(&cents, context) -> done { state: Balance } = |balance, cents, context| match *cents {
             0 => context.emit(&"x".repeat(2 << 20)),
-            cents => *balance.0.lock().unwrap() += cents,
+            cents => *lock(&balance.0) += cents,
         };
         < journal -> book >
     }
-    let (scratch, balance) = (tempfile::tempdir().expect("a directory"), Balance::default());
-    let bank = Bank { book: balance.clone() }.service().start(&scratch).expect("started");
-    bank.call(&10).expect("a reply");
+    let (scratch, balance) = (temporary(), Balance::default());
+    let bank = Bank { book: balance.clone() }.service().started(&scratch);
+    bank.answer(&10);
     bank.call(&0).expect_err("its output is too large");
     assert!(bank.call(&10).expect_err("it has stopped").to_string().contains("shares data with its clones"));
-    assert_eq!(*balance.0.lock().unwrap(), 10);
+    assert_eq!(*lock(&balance.0), 10);
 }

@@ -11,7 +11,7 @@ use disruptor_service::{
 use serde::{Deserialize, Serialize};
 use testkit::LONG;
 
-use crate::bank::options;
+use crate::support::{Operate, Prepare, open_stream, temporary};
 
 /// The id of each order, and its random number plus its time, by customer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -121,7 +121,7 @@ impl<D: Declaration<Input = u64, Reply = u64> + Keeps<Orders, 1>> Declared for D
 
 impl<D: Declared> Shop for Service<D> {
     fn order(&self, customer: u64) -> u64 {
-        self.call(&customer).expect("a reply").value
+        self.reply(&customer)
     }
 
     fn orders(&self) -> (Orders, [u64; 2]) {
@@ -175,7 +175,7 @@ impl Build {
         directory: &Path,
     ) -> (bool, Result<Box<dyn Shop>, Error>) {
         let builder = || {
-            let builder = declared().log(options()).outputs(options()).timeout(LONG).version(self.version);
+            let builder = declared().small().timeout(LONG).version(self.version);
             let builder = if ignores_snapshots { builder.ignore_snapshots() } else { builder };
             since.into_iter().fold(builder, |builder, old| self.announce(old, builder))
         };
@@ -231,7 +231,7 @@ fn order_all(shop: &dyn Shop, bonus: u64) {
 
 /// Deploys a few random builds in a row on the same data.
 fn deploy_randomly(seed: u64) {
-    let (scratch, mut random) = (tempfile::tempdir().expect("a directory"), fastrand::Rng::with_seed(seed));
+    let (scratch, mut random) = (temporary(), fastrand::Rng::with_seed(seed));
     let (directory, shapes) = (scratch.path(), [Shape::Base, Shape::Slim, Shape::Renamed, Shape::Wide]);
     let mut old = Build { shape: shapes[random.usize(..4)], version: random.u32(1..3), ..Build::FIRST };
     let (log_version, mut shop) = (old.version, old.start(Settings::default(), directory));
@@ -287,7 +287,7 @@ fn stored() -> tempfile::TempDir {
 }
 
 fn stored_by(build: Build) -> tempfile::TempDir {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let shop = build.start(Settings::default(), scratch.path());
     order_all(&*shop, 0);
     shop.end(true);
@@ -326,9 +326,8 @@ fn a_rename_is_rolled_back_without_a_setting_and_a_stage_that_returns_starts_emp
         shop.end(true);
     }
     let route = |customer: &u64, key: &mut u64, _: &mut Terms| *key = *customer;
-    let shop =
-        Base { route, order: Orders::default(), audit: Audit(0) }.service().start(&scratch).expect("started");
-    assert_eq!(shop.query(|audit: &Audit| audit.0).expect("an answer").value, CUSTOMERS);
+    let shop = Base { route, order: Orders::default(), audit: Audit(0) }.service().started(&scratch);
+    assert_eq!(shop.read(|audit: &Audit| audit.0), CUSTOMERS);
 }
 
 #[test]
@@ -345,7 +344,7 @@ fn a_resharded_service_survives_the_loss_of_its_outputs_and_a_damaged_manifest()
 
 #[test]
 fn new_outputs_do_not_begin_at_an_older_snapshot_from_before_a_reshard() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let [slim, wide] = [Shape::Slim, Shape::Wide].map(|shape| Build { shape, ..Build::FIRST });
     let shop = slim.start(Settings::default(), scratch.path());
     order_all(&*shop, 0);
@@ -354,7 +353,7 @@ fn new_outputs_do_not_begin_at_an_older_snapshot_from_before_a_reshard() {
     shop.end(true);
     // Each order has one output, so these are the numbers of outputs before the two snapshots.
     let (older, newest) = (CUSTOMERS as i64, 2 * CUSTOMERS as i64);
-    let open_log = || options().open(scratch.path().join("log")).expect("opened");
+    let open_log = || open_stream(&scratch, "log");
     let log = open_log();
     assert_eq!(first_output_for(&log, older), Ok(older));
     let notes = ["snapshot-0", "snapshot-1"].map(|name| (name, log.note(name).expect("readable")));

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use testkit::{LONG, until};
 
 use crate::bank::options;
+use crate::support::{Operate, Prepare, temporary};
 
 const POISON: u64 = 666;
 const DELAY: Duration = Duration::from_secs(1);
@@ -93,11 +94,11 @@ disruptor! {
 }
 
 fn left() -> Builder<Left<()>> {
-    Left { take: Notes::default() }.service().log(options()).outputs(options()).timeout(LONG)
+    Left { take: Notes::default() }.service().small().timeout(LONG)
 }
 
 fn right() -> Builder<Right<()>> {
-    Right { take: Notes::default() }.service().log(options()).outputs(options()).timeout(LONG)
+    Right { take: Notes::default() }.service().small().timeout(LONG)
 }
 
 fn connect(left: &LeftService, right: &RightService) {
@@ -105,8 +106,8 @@ fn connect(left: &LeftService, right: &RightService) {
 }
 
 fn start(directory: &Path) -> (LeftService, RightService) {
-    let left = left().start(directory.join("left")).expect("started");
-    let right = right().start(directory.join("right")).expect("started");
+    let left = left().started(directory.join("left"));
+    let right = right().started(directory.join("right"));
     connect(&left, &right);
     (left, right)
 }
@@ -116,12 +117,12 @@ fn channel(left: &LeftService) -> ChannelStatus {
 }
 
 fn tell(left: &LeftService, numbers: impl IntoIterator<Item = u64>) {
-    left.call_batch(&Vec::from_iter(numbers.into_iter().map(Note::Tell))).expect("replies");
+    left.answers(&Vec::from_iter(numbers.into_iter().map(Note::Tell)));
 }
 
 fn delivered(left: &LeftService, right: &RightService) -> Vec<u64> {
     until("all messages are delivered", || channel(left).backlog == 0);
-    right.query(|notes: &Notes| notes.kept.clone()).expect("an answer").value
+    right.read(|notes: &Notes| notes.kept.clone())
 }
 
 /// Waits until the sender's log says that all its messages were delivered.
@@ -150,7 +151,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[test]
 fn each_message_arrives_once_and_in_order_through_crashes_of_both_ends() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     for round in 0..6 {
         let (left, right) = start(scratch.path());
         tell(&left, round * 100..(round + 1) * 100);
@@ -174,22 +175,22 @@ fn each_message_arrives_once_and_in_order_through_crashes_of_both_ends() {
 
 #[test]
 fn a_cycle_with_more_messages_than_its_rings_and_its_limits_ends() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let left = left().max_backlog(5).start(scratch.path().join("left")).expect("started");
-    let right = right().max_backlog(5).start(scratch.path().join("right")).expect("started");
-    left.call_batch(&[Note::Bounce(6); 200]).expect("replies");
+    let scratch = temporary();
+    let left = left().max_backlog(5).started(scratch.path().join("left"));
+    let right = right().max_backlog(5).started(scratch.path().join("right"));
+    left.answers(&[Note::Bounce(6); 200]);
     connect(&left, &right);
-    until("all have ended", || left.query(|notes: &Notes| notes.kept.len()).expect("an answer").value == 200);
+    until("all have ended", || left.read(|notes: &Notes| notes.kept.len()) == 200);
 }
 
 #[test]
 fn the_receiver_knows_the_sender_and_no_client_can_pose_as_one() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let (left, right) = start(scratch.path());
     right.request().caller(&Caller::service("left")).call(&Note::Keep(1)).expect("a reply");
     tell(&left, [2]);
     assert_eq!(delivered(&left, &right), [1, 2]);
-    let callers = right.query(|notes: &Notes| notes.callers.clone()).expect("an answer").value;
+    let callers = right.read(|notes: &Notes| notes.callers.clone());
     assert_eq!(callers, [None, Some(Caller::service("left"))]);
 }
 
@@ -208,50 +209,49 @@ fn a_missing_target_and_one_with_another_input_are_refused() {
 
 #[test]
 fn a_failed_receiver_fills_the_channel_and_a_skipped_message_uses_up_its_number() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let left = left().max_backlog(10).start(scratch.path().join("left")).expect("started");
-    let right = right().start(scratch.path().join("right")).expect("started");
+    let scratch = temporary();
+    let left = left().max_backlog(10).started(scratch.path().join("left"));
+    let right = right().started(scratch.path().join("right"));
     connect(&left, &right);
-    let first = left.request().id("first").call(&Note::Tell(POISON)).expect("a reply");
+    let first = left.call_once("first", &Note::Tell(POISON)).expect("a reply");
     until("the channel waits", || channel(&left).problem.is_some_and(|it| it.contains("poisoned")));
     tell(&left, 0..10);
     let is_refused = |error| matches!(error, CallError::ChannelFull { target, .. } if target == "right_side");
     until("clients are refused", || left.call(&Note::Keep(1)).is_err_and(is_refused));
-    assert_eq!(left.request().id("first").call(&Note::Tell(POISON)), Ok(first), "a retry gets its reply");
+    assert_eq!(left.call_once("first", &Note::Tell(POISON)), Ok(first), "a retry gets its reply");
     let full = channel(&left);
     assert_eq!((full.state, full.backlog, full.is_full), (ChannelState::Waiting, 11, true));
 
-    right.skip(right.status().failure.and_then(|it| it.sequence).expect("a failure")).expect("skipped");
+    right.skip(right.failed_at()).expect("skipped");
     assert_eq!(delivered(&left, &right), Vec::from_iter(0..10));
     until("clients are admitted", || left.call(&Note::Keep(1)).is_ok());
 }
 
 #[test]
 fn a_message_that_the_receiver_can_not_take_waits_outside_its_log() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let left = left().start(scratch.path().join("left")).expect("started");
-    let small =
-        right().log(options().max_event(256 + 10)).start(scratch.path().join("right")).expect("started");
+    let scratch = temporary();
+    let left = left().started(scratch.path().join("left"));
+    let small = right().log(options().max_event(256 + 10)).started(scratch.path().join("right"));
     connect(&left, &small);
     tell(&left, [1, 1_000_000, 2]);
     until("the channel waits", || channel(&left).problem.is_some_and(|it| it.contains("message 1: it has")));
-    assert_eq!(small.query(|notes: &Notes| notes.kept.clone()).expect("an answer").value, [1]);
+    assert_eq!(small.read(|notes: &Notes| notes.kept.clone()), [1]);
     drop(small);
-    let right = right().start(scratch.path().join("right")).expect("started");
+    let right = right().started(scratch.path().join("right"));
     connect(&left, &right);
     assert_eq!(delivered(&left, &right), [1, 1_000_000, 2]);
 }
 
 #[test]
 fn a_graceful_stop_logs_the_last_deliveries_so_that_the_target_can_go() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let (first, right) = start(scratch.path());
     for number in 0..3 {
         tell(&first, [number]);
         delivered(&first, &right);
     }
     first.stop().expect("no failure");
-    let unconnected = channel(&left().start(scratch.path().join("left")).expect("started"));
+    let unconnected = channel(&left().started(scratch.path().join("left")));
     assert_eq!((unconnected.sent, unconnected.backlog), (3, 0));
 }
 
@@ -259,9 +259,9 @@ fn a_graceful_stop_logs_the_last_deliveries_so_that_the_target_can_go() {
 fn a_resume_keeps_the_message_of_an_overdue_call_that_the_lost_history_did_not_send() {
     // This data has only a scheduled call, as a backup of the sender could.
     let backup = loop {
-        let backup = tempfile::tempdir().expect("a directory");
-        let earlier = left().start(&backup).expect("started");
-        earlier.call(&Note::Schedule(7)).expect("a reply");
+        let backup = temporary();
+        let earlier = left().started(&backup);
+        earlier.answer(&Note::Schedule(7));
         earlier.detach();
         if earlier.status().timers == 1 {
             break backup;
@@ -269,12 +269,12 @@ fn a_resume_keeps_the_message_of_an_overdue_call_that_the_lost_history_did_not_s
     };
     std::thread::sleep(DELAY);
 
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let (lost, right) = start(scratch.path());
     tell(&lost, [1, 2]);
     delivered(&lost, &right);
     drop(lost);
-    let restored = left().start(&backup).expect("started");
+    let restored = left().started(&backup);
     connect(&restored, &right);
     until("the channel halts", || channel(&restored).state == ChannelState::Halted);
     until("the call has sent its message", || channel(&restored).sent == 1);
@@ -305,13 +305,13 @@ fn restore(end: &str, directory: &Path) -> (LeftService, RightService) {
 fn after_a_restore_of_one_end_the_channel_halts_until_it_is_resumed() {
     let cases = [("left", "the sender has lost", &[1, 2, 3, 4][..]), ("right", "has lost 3 messages", &[1])];
     for (end, reason, kept) in cases {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = temporary();
         let (left, right) = restore(end, scratch.path());
         // The restored sender gives these the same numbers and bytes as before.
         tell(&left, [3, 4, 5]);
         until("the channel halts", || channel(&left).state == ChannelState::Halted);
         assert!(channel(&left).problem.is_some_and(|it| it.contains(reason)), "{:?}", channel(&left));
-        assert_eq!(right.query(|notes: &Notes| notes.kept.clone()).expect("an answer").value, kept);
+        assert_eq!(right.read(|notes: &Notes| notes.kept.clone()), kept);
 
         left.resume_channel("right-side").expect("resumed");
         assert_eq!(delivered(&left, &right), [kept, &[3, 4, 5]].concat());

@@ -1,11 +1,11 @@
 //! Clients that number their calls, and send them again on a new connection.
 
 use disruptor_service::{CallError, Phase};
-use testkit::until;
 
 use crate::bank::Command::{Add, Nothing, Poison};
 use crate::bank::*;
 use crate::connection::{Client, Outcomes};
+use crate::support::{Operate, Prepare, temporary};
 
 fn balances(outcomes: &Outcomes) -> Vec<(u64, i64)> {
     outcomes.iter().map(|(number, it)| (*number, it.as_ref().expect("a reply").value.0[0])).collect()
@@ -13,8 +13,8 @@ fn balances(outcomes: &Outcomes) -> Vec<(u64, i64)> {
 
 #[test]
 fn a_resent_call_gets_its_first_reply_after_any_restart_and_any_number_of_other_calls() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let start = || bank().log(options().id_window(1)).start(&scratch).expect("started");
+    let scratch = temporary();
+    let start = || bank().log(options().id_window(1)).started(&scratch);
     let mut bank = start();
     let mut client = Client::connect(&bank, 7, None).expect("connected");
     let since = Some(client.0.sequence());
@@ -22,7 +22,7 @@ fn a_resent_call_gets_its_first_reply_after_any_restart_and_any_number_of_other_
     let mut first = client.receive(3);
     assert_eq!(balances(&first), [(0, 1), (1, 2), (2, 3)]);
     for (end, restart) in (4..).zip([None, Some(crash as fn(BankService)), Some(drop)]) {
-        bank.call_batch(&vec![Nothing; 200]).expect("replies");
+        bank.answers(&vec![Nothing; 200]);
         if let Some(stop) = restart {
             stop(bank);
             bank = start();
@@ -46,8 +46,7 @@ fn a_resent_call_gets_its_first_reply_after_any_restart_and_any_number_of_other_
 
 #[test]
 fn a_new_connection_finds_the_calls_that_the_old_one_left_in_flight() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (_scratch, bank) = bank().fresh();
     for round in 0..20 {
         let numbers = 5 * round..5 * round + 5;
         let connect = || Client::connect(&bank, 7, Some(-1)).expect("connected");
@@ -61,8 +60,7 @@ fn a_new_connection_finds_the_calls_that_the_old_one_left_in_flight() {
 
 #[test]
 fn calls_must_ascend_and_stay_within_the_credit() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (_scratch, bank) = bank().fresh();
     let mut client = Client::connect(&bank, 7, None).expect("connected");
     let credit = client.0.max_calls() as u64;
     client.send(5..6, 0, &Add(1, 1)).expect("a gap is allowed");
@@ -74,8 +72,7 @@ fn calls_must_ascend_and_stay_within_the_credit() {
 
 #[test]
 fn a_skipped_call_says_so_when_it_is_resent_and_the_calls_around_it_count_once() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (_scratch, bank) = bank().fresh();
     let mut client = Client::connect(&bank, 7, None).expect("connected");
     let inputs =
         [Add(1, 1), Poison, Add(1, 1)].map(|it| client.0.encode(&it, None).expect("encoded").to_vec());
@@ -84,10 +81,10 @@ fn a_skipped_call_says_so_when_it_is_resent_and_the_calls_around_it_count_once()
         client.receive(3)
     };
     assert_eq!(balances(&send(&mut client)), [(0, 1)]);
-    until("the service fails", || bank.status().phase == Phase::Failed);
+    bank.reach(Phase::Failed);
     assert!(matches!(Client::connect(&bank, 7, Some(-1)), Err(CallError::Failed(_))));
     bank.skip(1).expect("skipped");
-    bank.wait_until_recovered(testkit::LONG).expect("recovered");
+    bank.recover();
     let mut outcomes = send(&mut Client::connect(&bank, 7, Some(-1)).expect("connected"));
     assert_eq!(outcomes.remove(1), (1, Err(CallError::Skipped { sequence: 1 })));
     assert_eq!(balances(&outcomes), [(0, 1), (2, 2)]);

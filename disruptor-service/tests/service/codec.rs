@@ -6,6 +6,8 @@ use disruptor_service::{
 };
 use serde::{Deserialize, Serialize};
 
+use crate::support::{Operate, Prepare, runtime, temporary};
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Price(Option<f64>);
 
@@ -60,10 +62,9 @@ disruptor! {
 
 #[test]
 fn an_input_that_would_not_read_back_never_reaches_the_log() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let start = || Quotes { record: Seen::default() }.service().start(&scratch).expect("started");
-    let (quotes, runtime) =
-        (start(), tokio::runtime::Builder::new_current_thread().build().expect("a runtime"));
+    let scratch = temporary();
+    let start = || Quotes { record: Seen::default() }.service().started(&scratch);
+    let (quotes, runtime) = (start(), runtime());
     let quote = |flaw, price| Quote { flaw, price: Price(Some(price)) };
     for (bad, words) in [(quote(0, f64::NAN), "NaN"), (quote(1, 1.0), "unknown"), (quote(2, 1.0), "panicked")]
     {
@@ -85,20 +86,22 @@ fn an_input_that_would_not_read_back_never_reaches_the_log() {
         let error = runtime.block_on(quotes.request().call_encoded_async(bytes)).err();
         assert!(matches!(error, Some(CallError::Invalid { .. })), "{error:?}");
     }
-    let first = quotes.request().id("a").call(&quote(0, 2.5)).expect("a reply");
+    let first = quotes.call_once("a", &quote(0, 2.5)).expect("a reply");
     assert_eq!(first.value, Seen(vec![Some(2.5)]));
     quotes.stop().expect("no failure");
 
     // The snapshot holds the state and the reply in the binary format.
     let quotes = start();
-    assert_eq!(quotes.request().id("a").call(&quote(0, 2.5)).as_ref(), Ok(&first));
-    assert_eq!(quotes.query(Seen::clone).expect("an answer").value, first.value);
+    assert_eq!(quotes.call_once("a", &quote(0, 2.5)).as_ref(), Ok(&first));
+    assert_eq!(quotes.read(Seen::clone), first.value);
 }
 
 mod unchecked {
     use disruptor_service::simulation::{Fault, Random};
     use disruptor_service::{Context, Simulation, disruptor, state_as_json, stored_as_json};
     use serde::{Deserialize, Serialize};
+
+    use crate::support::Prepare;
 
     #[derive(Serialize, Deserialize)]
     struct Ratio(f64);
@@ -126,8 +129,7 @@ mod unchecked {
         let builder = || Inverter { invert: Nothing }.service();
         let found = Simulation::new(builder, |_: &mut Random| 0).run().expect_err("infinity is lost");
         assert!(found.fault == Fault::Failure && found.description.contains("NaN or infinite"), "{found}");
-        let scratch = tempfile::tempdir().expect("a directory");
-        let service = builder().start(scratch.path()).expect("started");
+        let (_scratch, service) = builder().fresh();
         service.call(&0).expect("the output isn't checked");
         assert_eq!(service.status().outputs, 1);
     }

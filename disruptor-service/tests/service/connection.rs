@@ -8,13 +8,14 @@ use disruptor_service::__private::{Connection, Hello};
 use disruptor_service::{Answer, CallError, Sequence};
 
 use crate::bank::{Bank, BankService, Command, Reply};
+use crate::support::runtime;
 
 pub(crate) type Outcomes = Vec<(u64, Result<Answer<Reply>, CallError>)>;
 
 pub(crate) struct Client(pub(crate) Connection<Bank<(), ()>>);
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(future)
+    runtime().block_on(future)
 }
 
 impl Client {

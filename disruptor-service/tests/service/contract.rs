@@ -12,6 +12,8 @@ use disruptor_service::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::support::temporary;
+
 disruptor! {
     struct Jar;
     input: coin: u32;
@@ -40,7 +42,7 @@ fn judge<Old: StoredSchema + Encode, New: StoredSchema + FromBytes + PartialEq +
     (old, meant): (Old, Option<New>),
     refused: &str,
 ) -> (bool, bool) {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = temporary();
     run(jar().output_schema::<Old>(), directory.path()).expect("the first build starts");
     let verdict = run(jar().output_schema::<New>(), directory.path());
     let read = New::decode_new(EncodeBuffer::new().encode(&old).expect("encoded")).ok();
@@ -181,7 +183,7 @@ stored_as_json!(First, Second, Third, Fourth);
 
 #[test]
 fn a_build_must_read_the_data_of_all_earlier_ones_unless_the_change_is_accepted() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let run = |build| run(build, scratch.path());
     assert_eq!(run(jar().output_schema::<First>()), Ok(1));
     assert_eq!(run(jar().output_schema::<Second>()), Ok(2));
@@ -221,7 +223,7 @@ fn the_previous_build_returns_without_a_setting_after_a_new_variant() {
     }
 
     disruptor_service::stored_as_json!(Old, New);
-    let [scratch, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let [scratch, other] = [(); 2].map(|()| temporary());
     assert_eq!(run(jar().output_schema::<Old>(), scratch.path()), Ok(1));
     assert_eq!(run(jar().output_schema::<New>(), scratch.path()), Ok(2));
     assert_eq!(run(jar().output_schema::<Old>(), scratch.path()), Ok(3));
@@ -232,7 +234,7 @@ fn the_previous_build_returns_without_a_setting_after_a_new_variant() {
 
 #[test]
 fn the_test_against_a_file_names_the_field_however_the_file_was_saved() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let file = scratch.path().join("contract.json");
     let check = |text: &[u8], build: fn() -> JarBuilder| {
         std::fs::write(&file, text).expect("written");

@@ -4,27 +4,20 @@ use std::thread;
 
 use disruptor_engine::replica::Source;
 use disruptor_service::{CallError, Caller, Error, Failure, FailureKind, Phase};
-use testkit::{LONG, until};
+use testkit::until;
 
 use crate::bank::Command::{Add, Emit, Nothing, Poison, Remind};
 use crate::bank::*;
+use crate::support::{Operate, Prepare, open_stream, refused, temporary};
 
 fn failure_of(bank: &BankService) -> Failure {
-    until("the service has failed", || bank.status().phase == Phase::Failed);
+    bank.reach(Phase::Failed);
     bank.status().failure.expect("a failure")
-}
-
-fn refused(started: Result<BankService, Error>) -> Failure {
-    match started {
-        Err(Error::Failed(failure)) => failure,
-        other => panic!("{other:?}"),
-    }
 }
 
 /// Leaves a log in which sequence 1 is poison, between two good calls.
 fn poisoned() -> tempfile::TempDir {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (scratch, bank) = bank().fresh();
     let interrupted = bank.call_batch(&[Add(1, 5), Poison, Add(1, 6)]).expect_err("it panics");
     assert!(
         interrupted.may_be_applied() && interrupted.to_string().contains("at sequence 1"),
@@ -45,7 +38,7 @@ fn poisoned() -> tempfile::TempDir {
 fn a_fix_lets_the_poison_through() {
     let scratch = poisoned();
     assert_eq!(refused(bank().start(&scratch)).sequence, Some(1));
-    let fixed = bank_of(Build { is_fixed: true, ..Build::default() }).start(&scratch).expect("recovered");
+    let fixed = fixed().started(&scratch);
     assert_eq!(outputs(&fixed), ["1=5", "poison", "1=11"]);
 }
 
@@ -53,9 +46,9 @@ fn a_fix_lets_the_poison_through() {
 fn a_skip_holds_in_every_later_replay_even_after_a_fix() {
     let scratch = poisoned();
     assert_eq!(refused(bank().skip(0).start(&scratch)).sequence, Some(1), "only a failure can be skipped");
-    let fixed = || bank_of(Build { is_fixed: true, ..Build::default() });
+
     for builder in [bank().skip(1), bank(), fixed(), fixed().ignore_snapshots()] {
-        let bank = builder.start(&scratch).expect("recovered");
+        let bank = builder.started(&scratch);
         assert_eq!(Vec::from_iter(ledger(&bank).balances), [(1, 11)]);
         assert_eq!(outputs(&bank), ["1=5", "1=11"]);
         assert_eq!(bank.status().skips[0].reason, "panicked: poisoned");
@@ -65,12 +58,12 @@ fn a_skip_holds_in_every_later_replay_even_after_a_fix() {
 #[test]
 fn a_forced_skip_needs_no_failure_but_never_applies_to_a_handled_or_future_call() {
     let scratch = poisoned();
-    let fixed = || bank_of(Build { is_fixed: true, ..Build::default() });
+
     for wrong in [0, 1_000] {
         assert_eq!(refused(fixed().force_skip(wrong).start(&scratch)).kind, FailureKind::Settings);
     }
     for builder in [fixed().force_skip(1), fixed(), fixed().force_skip(1)] {
-        let bank = builder.start(&scratch).expect("recovered");
+        let bank = builder.started(&scratch);
         assert_eq!((outputs(&bank), bank.status().skips.len()), (vec!["1=5".into(), "1=11".into()], 1));
         crash(bank);
     }
@@ -86,15 +79,14 @@ fn a_replay_refuses_the_same_forced_skips_as_a_start() {
         assert_eq!((of_replay.kind, of_replay.reason), (of_start.kind, of_start.reason));
     }
     assert!(verify(1).expect("replayed").starts);
-    bank().force_skip(1).start(&scratch).expect("recovered").stop().expect("no failure");
+    bank().force_skip(1).started(&scratch).stop().expect("no failure");
     assert!(verify(1).expect("replayed").starts, "a recorded skip isn't checked again");
 }
 
 #[test]
 fn a_leader_starts_no_run_with_a_forced_skip_before_that_is_replicated() {
     let scratch = poisoned();
-    let [log, outputs] =
-        ["log", "outputs"].map(|name| options().open(scratch.path().join(name)).expect("opened"));
+    let [log, outputs] = ["log", "outputs"].map(|name| open_stream(&scratch, name));
     let notes = Source::new(&log, "notes").expect("a source").watch_notes();
     let bank = bank().force_skip(1).detached();
     bank.lead();
@@ -120,9 +112,8 @@ fn a_fix_that_changes_answered_calls_is_detected_without_waiting_for_hashes() {
     let failure = refused(fixed().start(&scratch));
     assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(0)));
 
-    let scratch = tempfile::tempdir().expect("a directory");
-    let first = bank().start(&scratch).expect("started");
-    first.call_batch(&[Add(2, 1), Add(1, 1)]).expect("replies");
+    let (scratch, first) = bank().fresh();
+    first.answers(&[Add(2, 1), Add(1, 1)]);
     crash(first);
     let failure = refused(fixed().start(&scratch));
     assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(1)));
@@ -131,16 +122,15 @@ fn a_fix_that_changes_answered_calls_is_detected_without_waiting_for_hashes() {
 
 #[test]
 fn a_running_service_skips_and_tells_the_retry() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (_scratch, bank) = bank().fresh();
     assert!(matches!(bank.skip(0), Err(Error::Rejected { .. })));
     let before = bank.send(&Add(1, 5)).expect("sent");
-    bank.request().id("poison").call(&Poison).expect_err("it panics");
+    bank.call_once("poison", &Poison).expect_err("it panics");
     assert_eq!(before.wait().expect("the call before the poison is answered").value, Reply(vec![5]));
     let sequence = failure_of(&bank).sequence.expect("a sequence");
     assert!(matches!(bank.skip(sequence + 1), Err(Error::Rejected { .. })));
     bank.skip(sequence).expect("skipped");
-    assert_eq!(bank.request().id("poison").call(&Poison), Err(CallError::Skipped { sequence }));
+    assert_eq!(bank.call_once("poison", &Poison), Err(CallError::Skipped { sequence }));
     assert_eq!(Vec::from_iter(ledger(&bank).balances), [(1, 5)]);
 }
 
@@ -162,8 +152,7 @@ fn skip_while_deposed(bank: &BankService) -> Result<(), Error> {
 
 #[test]
 fn a_skip_fails_if_its_leader_becomes_a_standby_before_it_is_replicated() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (_scratch, bank) = bank().fresh();
     bank.call(&Poison).expect_err("it panics");
     let skipped = skip_while_deposed(&bank);
     assert!(matches!(skipped, Err(Error::Rejected { .. })), "{skipped:?}");
@@ -171,38 +160,29 @@ fn a_skip_fails_if_its_leader_becomes_a_standby_before_it_is_replicated() {
 
 #[test]
 fn a_skip_that_a_new_leader_has_undone_can_be_repeated() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
-    drop(bank.send_batch(&[Poison, Add(1, 5)]).expect("sent"));
-    skip_while_deposed(&bank).expect_err("it isn't replicated");
+    let (_scratch, bank) = deposed_with_skip();
     bank.log().expect("attached").remove_consumer("_note-decisions").expect("removed");
     until("the call can be skipped", || bank.status().failure.is_some_and(|it| it.can_be_skipped()));
 }
 
 #[test]
 fn a_deposed_leader_gets_the_outputs_of_a_call_whose_skip_was_undone() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
-    drop(bank.send_batch(&[Poison, Add(1, 5)]).expect("sent"));
-    skip_while_deposed(&bank).expect_err("it isn't replicated");
+    let (_scratch, bank) = deposed_with_skip();
     let log = bank.log().expect("attached");
     let stored_outputs = bank.outputs().expect("attached");
     bank.detach();
     assert!(bank.status().skips.is_empty(), "a run has started with the skip");
 
     log.remove_consumer("_note-decisions").expect("removed");
-    let fixed = bank_of(Build { is_fixed: true, ..Build::default() }).detached();
+    let fixed = fixed().detached();
     fixed.attach(log, stored_outputs).expect("attached");
-    fixed.wait_until_recovered(LONG).expect("recovered");
+    fixed.recover();
     assert_eq!(outputs(&fixed), ["poison", "1=5"]);
 }
 
 #[test]
 fn a_deposed_leader_that_leads_again_replicates_its_skip_and_follows_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
-    drop(bank.send_batch(&[Poison, Add(1, 5)]).expect("sent"));
-    skip_while_deposed(&bank).expect_err("it isn't replicated");
+    let (_scratch, bank) = deposed_with_skip();
     let log = bank.log().expect("attached");
     let notes = Source::new(&log, "notes").expect("a source").watch_notes();
     bank.lead();
@@ -218,11 +198,10 @@ fn a_deposed_leader_that_leads_again_replicates_its_skip_and_follows_it() {
 #[test]
 fn a_standby_forces_its_skip_again_after_a_leader_has_undone_it() {
     let scratch = poisoned();
-    let [log, stored_outputs] =
-        ["log", "outputs"].map(|name| options().open(scratch.path().join(name)).expect("opened"));
+    let [log, stored_outputs] = ["log", "outputs"].map(|name| open_stream(&scratch, name));
     let bank = bank().force_skip(1).detached();
     bank.attach(log.clone(), stored_outputs).expect("attached");
-    bank.wait_until_recovered(LONG).expect("recovered");
+    bank.recover();
     assert_eq!(outputs(&bank), ["1=5", "1=11"]);
     log.remove_consumer("_note-decisions").expect("removed");
     until("the skip is saved again", || log.note("decisions").is_ok_and(|note| note.is_some()));
@@ -230,8 +209,7 @@ fn a_standby_forces_its_skip_again_after_a_leader_has_undone_it() {
 
 #[test]
 fn skipping_a_timer_keeps_the_other_timers() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (_scratch, bank) = bank().fresh();
     drop(bank.send_batch(&[Remind(1, 1), Remind(POISON_TIMER, 1), Remind(999, 1)]).expect("sent"));
     let failure = failure_of(&bank);
     assert_eq!(failure.kind, FailureKind::Timer(POISON_TIMER));
@@ -242,34 +220,31 @@ fn skipping_a_timer_keeps_the_other_timers() {
 
 #[test]
 fn an_undecodable_input_stops_at_its_sequence_if_it_gets_past_the_service() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (_scratch, bank) = bank().fresh();
     drop(bank.log().expect("attached").publisher().publish("{").expect("published"));
     assert!(failure_of(&bank).reason.starts_with("the input can't be decoded"));
     bank.skip(0).expect("skipped");
-    bank.call(&Nothing).expect("a reply");
+    bank.answer(&Nothing);
 }
 
 #[test]
 fn a_call_whose_output_cannot_be_stored_is_refused_and_changes_nothing() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let first = bank().start(&scratch).expect("started");
+    let (scratch, first) = bank().fresh();
     first.call(&Emit(4_000)).expect("it fits");
-    let error = first.request().id("large").call(&Emit(4_096)).expect_err("it doesn't fit");
+    let error = first.call_once("large", &Emit(4_096)).expect_err("it doesn't fit");
     assert!(!error.may_be_applied() && error.to_string().contains("`max_event`"), "{error}");
-    assert!(matches!(first.request().id("large").call(&Emit(4_096)), Err(CallError::Skipped { .. })));
+    assert!(matches!(first.call_once("large", &Emit(4_096)), Err(CallError::Skipped { .. })));
     first.call_batch(&[Emit(4_097), Add(1, 1), Emit(4_098)]).expect_err("two calls are refused");
-    assert_eq!(first.call(&Add(1, 1)).expect("a reply").value, Reply(vec![2]));
+    assert_eq!(first.reply(&Add(1, 1)), Reply(vec![2]));
     crash(first);
-    let second = bank().start(&scratch).expect("recovered");
+    let second = bank().started(&scratch);
     assert_eq!((outputs(&second).len(), second.status().skips.len()), (3, 3));
-    assert_eq!(second.call(&Add(1, 1)).expect("a reply").value, Reply(vec![3]));
+    assert_eq!(second.reply(&Add(1, 1)), Reply(vec![3]));
 }
 
 #[test]
 fn varied_calls_whose_outputs_cannot_be_stored_force_only_ten_recoveries() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
+    let (_scratch, bank) = bank().fresh();
     let (mallory, anna) = (Caller::user("mallory"), Caller::user("anna"));
     let large = Vec::from_iter((5_000..5_100).map(Emit));
     bank.request().caller(&mallory).call_batch(&large).expect_err("they are logged, and refused");
@@ -283,11 +258,10 @@ fn varied_calls_whose_outputs_cannot_be_stored_force_only_ten_recoveries() {
 
 #[test]
 fn the_status_lists_a_handler_once_after_a_recovery() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let bank = bank().start(&scratch).expect("started");
-    bank.call(&Add(1, 1)).expect("a reply");
+    let (_scratch, bank) = bank().fresh();
+    bank.answer(&Add(1, 1));
     bank.call(&Emit(4_096)).expect_err("it is refused");
-    bank.call(&Add(1, 1)).expect("a reply");
+    bank.answer(&Add(1, 1));
     let status = bank.status();
     assert!(status.recoveries > 1);
     assert_eq!(status.handlers.iter().filter(|it| it.stage == "business").count(), 1);
@@ -295,19 +269,18 @@ fn the_status_lists_a_handler_once_after_a_recovery() {
 
 #[test]
 fn a_call_that_a_crash_has_kept_from_being_refused_is_refused_at_the_next_start() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    drop(bank().start(&scratch).expect("started"));
-    let log = options().open(scratch.path().join("log")).expect("opened");
+    let scratch = temporary();
+    drop(bank().started(&scratch));
+    let log = open_stream(&scratch, "log");
     log.publisher().publish(r#"{"Emit":4096}"#).expect("published").wait().expect("committed");
     log.close();
-    assert_eq!(bank().start(&scratch).expect("recovered").status().skips.len(), 1);
+    assert_eq!(bank().started(&scratch).status().skips.len(), 1);
 }
 
 #[test]
 fn a_replay_that_diverges_names_the_first_sequence_until_the_operator_accepts_it() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let first = bank().start(&scratch).expect("started");
-    first.call_batch(&[Add(1, 1), Add(1, 1), Add(2, 1), Add(2, 1)]).expect("replies");
+    let (scratch, first) = bank().fresh();
+    first.answers(&[Add(1, 1), Add(1, 1), Add(2, 1), Add(2, 1)]);
     wait_for_hashes(&first);
     crash(first);
 
@@ -316,8 +289,20 @@ fn a_replay_that_diverges_names_the_first_sequence_until_the_operator_accepts_it
     assert_eq!((failure.kind, failure.sequence), (FailureKind::Diverged, Some(2)));
     crash(bank().start(&scratch).expect("the original build agrees with the log"));
     for builder in [other().accept_divergence(2), other()] {
-        let bank = builder.start(&scratch).expect("recovered");
+        let bank = builder.started(&scratch);
         assert_eq!((ledger(&bank).balances[&2], outputs(&bank).len()), (4, 4));
         crash(bank);
     }
+}
+
+fn fixed() -> BankBuilder {
+    bank_of(Build { is_fixed: true, ..Build::default() })
+}
+
+/// Returns a standby that has saved a skip of its first call while it led, but hasn't replicated it.
+fn deposed_with_skip() -> (tempfile::TempDir, BankService) {
+    let (scratch, bank) = bank().fresh();
+    drop(bank.send_batch(&[Poison, Add(1, 5)]).expect("sent"));
+    skip_while_deposed(&bank).expect_err("it isn't replicated");
+    (scratch, bank)
 }

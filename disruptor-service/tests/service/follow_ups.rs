@@ -4,11 +4,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use disruptor_service::{Builder, CallError, FollowUp, Phase, Simulation, disruptor, state_as_json};
 use serde::{Deserialize, Serialize};
 use testkit::{LONG, until};
 
-use crate::bank::options;
+use crate::support::{Operate, Prepare, open_stream, temporary};
 
 /// Orders are below this number, and the payment of an order is the sum of both.
 const PAID: u64 = 1_000;
@@ -51,7 +52,7 @@ fn checked_till(
         let charge =
             move |number: &u64, it: &mut FollowUp<u64>| charge.lock().expect("not poisoned")(number, it);
         let till = Till { book: Calls::default(), check: move |number: &u64| check(*number), charge };
-        till.service().log(options()).outputs(options()).timeout(LONG)
+        till.service().small().timeout(LONG)
     }
     build(check, Arc::new(Mutex::new(charge)))
 }
@@ -65,50 +66,49 @@ fn pay(number: &u64, follow_up: &mut FollowUp<u64>) -> Outcome {
 
 fn payments(till: &TillService) -> Vec<u64> {
     let paid = |calls: &Calls| calls.0.iter().filter_map(|number| number.checked_sub(PAID)).collect();
-    till.query(paid).expect("an answer").value
+    till.read(paid)
 }
 
 #[test]
 fn a_burst_larger_than_the_ring_gets_each_follow_up_once_even_if_the_effect_is_repeated() {
-    let (scratch, orders) = (tempfile::tempdir().expect("a directory"), Vec::from_iter(0..200));
-    let first = till(pay).start(&scratch).expect("started");
-    first.call_batch(&orders).expect("replies");
+    let (scratch, orders) = (temporary(), Vec::from_iter(0..200));
+    let first = till(pay).started(&scratch);
+    first.answers(&orders);
     until("all orders are paid", || payments(&first) == orders);
     first.detach();
 
     std::fs::write(scratch.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
-    let second = till(pay).start(&scratch).expect("recovered");
-    second.call(&200).expect("a reply");
+    let second = till(pay).started(&scratch);
+    second.answer(&200);
     second.stop().expect("no failure");
-    let third =
-        till(|_, _| Err("a graceful stop has finished all effects")).start(&scratch).expect("recovered");
+    let third = till(|_, _| Err("a graceful stop has finished all effects")).started(&scratch);
     assert!(payments(&third).into_iter().eq(0..=200));
 }
 
 #[test]
 fn a_failed_run_of_an_effect_makes_no_follow_up() {
-    let (scratch, runs) = (tempfile::tempdir().expect("a directory"), Arc::new(AtomicU64::new(0)));
+    let (scratch, runs) = (temporary(), Arc::new(AtomicU64::new(0)));
     let fails_once = move |number: &u64, follow_up: &mut FollowUp<u64>| {
         pay(number, follow_up)?;
         if runs.fetch_add(1, Ordering::Relaxed) == 0 { Err("declined") } else { Ok(()) }
     };
-    let till = till(fails_once).start(&scratch).expect("started");
+    let till = till(fails_once).started(&scratch);
     drop(till.send(&1));
-    until("the effect has failed", || till.status().phase == Phase::Failed);
+    till.reach(Phase::Failed);
     till.restart().expect("restarted");
-    till.call(&2).expect("a reply");
+    till.answer(&2);
     until("each order is paid once", || payments(&till) == [1, 2]);
 }
 
 #[test]
 fn a_failure_repeats_no_effect_that_has_made_a_follow_up() {
-    let (scratch, runs) = (tempfile::tempdir().expect("a directory"), Arc::new(AtomicU64::new(0)));
+    let (scratch, runs) = (temporary(), Arc::new(AtomicU64::new(0)));
     let counted = Arc::clone(&runs);
     let till = till(move |number, follow_up| {
         counted.fetch_add(u64::from(*number < PAID), Ordering::Relaxed);
         pay(number, follow_up)
     });
-    let till = till.start(&scratch).expect("started");
+    let till = till.started(&scratch);
     till.call_batch(&[1, 2, 3, POISON]).expect_err("it fails");
     till.skip(3).expect("skipped");
     until("the orders are paid", || payments(&till) == [1, 2, 3]);
@@ -131,8 +131,7 @@ fn the_simulator_logs_follow_ups_once() {
 
 #[test]
 fn an_effect_that_would_wait_for_itself_is_refused_at_once() {
-    let (scratch, service) =
-        (tempfile::tempdir().expect("a directory"), Arc::new(OnceLock::<TillService>::new()));
+    let (scratch, service) = (temporary(), Arc::new(OnceLock::<TillService>::new()));
     let (own, (sender, results)) = (Arc::downgrade(&service), mpsc::channel());
     let call = move |number: &u64, _: &mut FollowUp<u64>| {
         if *number == 1 {
@@ -140,10 +139,10 @@ fn an_effect_that_would_wait_for_itself_is_refused_at_once() {
         }
         Ok(())
     };
-    let till = service.get_or_init(|| till(call).start(&scratch).expect("started"));
-    till.call(&1).expect("a reply");
+    let till = service.get_or_init(|| till(call).started(&scratch));
+    till.answer(&1);
     assert!(results.recv().expect("a result").is_ok(), "the ring has room");
-    till.call_batch(&[&[1][..], &[2; 40]].concat()).expect("replies");
+    till.answers(&[&[1][..], &[2; 40]].concat());
     let refused = results.recv().expect("a result");
     assert!(
         matches!(&refused, Err(CallError::Invalid { reason }) if reason.contains("`follow_up`")),
@@ -153,12 +152,11 @@ fn an_effect_that_would_wait_for_itself_is_refused_at_once() {
 
 #[test]
 fn a_stuck_effect_blocks_no_query_and_shows_in_the_status() {
-    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(())));
-    let (closed, waits) = (gate.lock().expect("not poisoned"), Arc::clone(&gate));
-    let till =
-        till(move |_, _| waits.lock().map(drop).map_err(|_| "poisoned")).start(&scratch).expect("started");
-    let count = || till.query(|calls: &Calls| calls.0.len()).expect("an answer").value;
-    let stuck_at = till.call(&1).expect("a reply").sequence;
+    let (scratch, gate) = (temporary(), Arc::new(Mutex::new(())));
+    let (closed, waits) = (lock(&gate), Arc::clone(&gate));
+    let till = till(move |_, _| waits.lock().map(drop).map_err(|_| "poisoned")).started(&scratch);
+    let count = || till.read(|calls: &Calls| calls.0.len());
+    let stuck_at = till.answer(&1).sequence;
     (0..100).for_each(|_| assert_eq!(count(), 1));
     assert_eq!(till.call(&2).expect("queries have taken no slots").value, 2);
     let burst = till.send_batch(&[3; 100]).expect("sent");
@@ -172,18 +170,15 @@ fn a_stuck_effect_blocks_no_query_and_shows_in_the_status() {
 
 #[test]
 fn a_recovery_gets_past_a_stuck_effect_which_then_catches_up() {
-    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(())));
-    let first = till(|_, _| Ok(())).start(&scratch).expect("started");
-    first.call_batch(&[1; 100]).expect("replies");
-    first.detach();
-    std::fs::write(scratch.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
-    let (closed, waits) = (gate.lock().expect("not poisoned"), Arc::clone(&gate));
+    let (scratch, gate) = (temporary(), Arc::new(Mutex::new(())));
+    leave_backlog(&scratch);
+    let (closed, waits) = (lock(&gate), Arc::clone(&gate));
     let charge = move |number: &u64, follow_up: &mut FollowUp<u64>| {
         drop(waits.lock());
         pay(number, follow_up)
     };
     let second = till(charge).spawn(&scratch).expect("opened");
-    assert_eq!(second.query(|calls: &Calls| calls.0.len()).expect("an answer").value, 100);
+    assert_eq!(second.read(|calls: &Calls| calls.0.len()), 100);
     second.call_batch(&[2; 100]).expect("more calls than the ring holds");
     assert_eq!((second.status().phase, second.status().recoveries), (Phase::Live, 1));
     let snapshot = std::thread::spawn({
@@ -191,12 +186,12 @@ fn a_recovery_gets_past_a_stuck_effect_which_then_catches_up() {
         move || second.snapshot()
     });
     until("the status shows the effect", || second.status().effects[0].stalled > Duration::ZERO);
-    second.call_batch(&[2; 100]).expect("replies");
+    second.answers(&[2; 100]);
     assert_eq!(second.status().snapshots, 0, "a snapshot would lose the effects");
     drop(closed);
     snapshot.join().expect("no panic").expect("a snapshot");
     until("one run has the effects again", || second.status().recoveries == 2);
-    second.call(&3).expect("a reply");
+    second.answer(&3);
     until("all are paid", || payments(&second).len() >= 301);
     assert_eq!(payments(&second), [vec![1; 100], vec![2; 200], vec![3]].concat());
 }
@@ -220,35 +215,28 @@ disruptor! {
 
 #[test]
 fn an_effect_that_is_stuck_at_a_takeover_sees_the_results_of_a_new_stage() {
-    let (scratch, gate) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(0)));
-    let first = till(|_, _| Ok(())).start(&scratch).expect("started");
-    first.call_batch(&[1; 100]).expect("replies");
-    first.detach();
-    std::fs::write(scratch.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
-    let (closed, last_invoice) = (gate.lock().expect("not poisoned"), Arc::clone(&gate));
-    let charge = move |invoice: &u64| *last_invoice.lock().expect("not poisoned") = *invoice;
+    let (scratch, gate) = (temporary(), Arc::new(Mutex::new(0)));
+    leave_backlog(&scratch);
+    let (closed, last_invoice) = (lock(&gate), Arc::clone(&gate));
+    let charge = move |invoice: &u64| *lock(&last_invoice) = *invoice;
     let second = NumberingTill { book: Calls::default(), bill: Calls::default(), charge };
     let second = second.service().new_stage("bill").timeout(LONG).detached();
-    let open = |name| options().open(scratch.path().join(name)).expect("opened");
+    let open = |name| open_stream(&scratch, name);
     second.attach(open("log"), open("outputs")).expect("attached");
     until("the standby has begun", || second.status().processed > 0);
     second.lead();
-    second.call_batch(&[2; 2]).expect("replies");
-    let last = second.call(&2).expect("a reply").sequence;
+    second.answers(&[2; 2]);
+    let last = second.answer(&2).sequence;
     drop(closed);
     until("the effect has caught up", || second.status().effects.first().is_some_and(|it| it.next > last));
-    assert_eq!(*gate.lock().expect("not poisoned"), 3);
+    assert_eq!(*lock(&gate), 3);
 }
 
 #[test]
 fn services_whose_effects_call_each_other_work_off_their_backlogs_after_a_restart() {
-    let scratch = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let scratch = [(); 2].map(|()| temporary());
     for directory in &scratch {
-        let first = till(|_, _| Ok(())).start(directory).expect("started");
-        first.call_batch(&[1; 100]).expect("replies");
-        first.detach();
-        std::fs::write(directory.path().join("log/consumers/effect-charge/position"), "lost")
-            .expect("written");
+        leave_backlog(directory);
     }
     let tills = Arc::new(OnceLock::<[TillService; 2]>::new());
     let spawn = |side: usize| {
@@ -257,7 +245,7 @@ fn services_whose_effects_call_each_other_work_off_their_backlogs_after_a_restar
             if *number < PAID {
                 sent += 1;
                 let other = &tills.wait()[1 - side];
-                other.request().id(&format!("notice-{sent}")).call(&PAID).map_err(|_| "no reply")?;
+                other.call_once(&format!("notice-{sent}"), &PAID).map_err(|_| "no reply")?;
             }
             Ok(())
         };
@@ -272,24 +260,32 @@ fn services_whose_effects_call_each_other_work_off_their_backlogs_after_a_restar
 
 #[test]
 fn an_effect_never_acts_on_a_call_that_is_skipped() {
-    let (scratch, charged) = (tempfile::tempdir().expect("a directory"), Arc::new(Mutex::new(Vec::new())));
+    let (scratch, charged) = (temporary(), Arc::new(Mutex::new(Vec::new())));
     let seen = Arc::clone(&charged);
     let charge = move |number: &u64, _: &mut FollowUp<u64>| {
-        seen.lock().expect("not poisoned").push(*number);
+        lock(&seen).push(*number);
         Ok(())
     };
-    let first = till(charge.clone()).start(&scratch).expect("started");
+    let first = till(charge.clone()).started(&scratch);
     first.call_batch(&[1, POISON, 2]).expect_err("it fails");
     first.skip(1).expect("skipped");
-    until("the effect has run", || charged.lock().expect("not poisoned").last() == Some(&2));
-    assert_eq!(*charged.lock().expect("not poisoned"), [1, 2]);
+    until("the effect has run", || lock(&charged).last() == Some(&2));
+    assert_eq!(*lock(&charged), [1, 2]);
     first.detach();
 
     let stricter =
         || checked_till(|number| if number == 2 { Err("too small") } else { Ok(()) }, charge.clone());
     let second = stricter().spawn(&scratch).expect("opened");
-    until("the replay has failed", || second.status().phase == Phase::Failed);
+    second.reach(Phase::Failed);
     assert!(second.skip(2).expect_err("refused").to_string().contains("`charge` has acted on call 2"));
     drop(second);
     assert!(stricter().skip(2).start(&scratch).is_err() && stricter().force_skip(2).start(&scratch).is_err());
+}
+
+/// Stores 100 calls, and damages the effect's position, so that the next start repeats the effects.
+fn leave_backlog(directory: &tempfile::TempDir) {
+    let first = till(|_, _| Ok(())).started(directory);
+    first.answers(&[1; 100]);
+    first.detach();
+    std::fs::write(directory.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
 }

@@ -5,8 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use disruptor_service::{BoxError, Builder, Context, Service, State, disruptor};
 use testkit::{LONG, until, within};
+
+use crate::support::{Operate, Prepare, temporary};
 
 /// Lets a test see and steer the stages. It isn't saved.
 #[derive(Default)]
@@ -85,22 +88,22 @@ fn builder(probe: &Arc<Probe>) -> Builder<Sum<()>> {
 }
 
 fn sum(service: &Service<Sum<()>>) -> u64 {
-    service.query(|state: &Heavy| state.sum).expect("an answer").value
+    service.read(|state: &Heavy| state.sum)
 }
 
 #[test]
 fn calls_go_on_while_a_replay_computes_the_snapshot() {
     within("the snapshots are taken", || {
-        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
-        let service = builder(&probe).start(scratch.path()).expect("started");
-        service.call(&5).expect("a reply");
-        service.call(&SETS_TIMER).expect("a reply");
+        let probe = Arc::<Probe>::default();
+        let (scratch, service) = builder(&probe).fresh();
+        service.answer(&5);
+        service.answer(&SETS_TIMER);
         until("the timer has fired", || sum(&service) == 1_005);
         probe.holds_replay.store(true, SeqCst);
         thread::scope(|scope| {
             let snapshot = scope.spawn(|| service.snapshot().expect("a snapshot"));
             until("the replay has begun", || probe.replayed_calls.load(SeqCst) == 1);
-            service.call(&20).expect("a reply");
+            service.answer(&20);
             probe.holds_replay.store(false, SeqCst);
             snapshot.join().expect("no panic");
         });
@@ -110,13 +113,13 @@ fn calls_go_on_while_a_replay_computes_the_snapshot() {
         assert_eq!(probe.replayed_clones.load(SeqCst), 0, "a third copy would need memory");
         service.detach();
 
-        let service = builder(&probe).start(scratch.path()).expect("started");
+        let service = builder(&probe).started(&scratch);
         assert_eq!((service.status().recovery_from, sum(&service)), (second.next, 1_025));
-        service.call(&300).expect("a reply");
+        service.answer(&300);
         service.snapshot().expect("a snapshot");
         assert_eq!(probe.replayed_calls.load(SeqCst), 4, "it begins at the loaded snapshot");
         service.detach();
-        let verified = builder(&probe).replay(scratch.path()).verify().expect("it is readable");
+        let verified = builder(&probe).replay(&scratch).verify().expect("it is readable");
         assert_eq!(verified.difference, None);
     });
 }
@@ -124,16 +127,16 @@ fn calls_go_on_while_a_replay_computes_the_snapshot() {
 #[test]
 fn a_replay_with_other_results_is_discarded_for_a_clone() {
     within("the snapshot is taken", || {
-        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
-        let service = builder(&probe).start(scratch.path()).expect("started");
-        service.call(&5).expect("a reply");
+        let probe = Arc::<Probe>::default();
+        let (scratch, service) = builder(&probe).fresh();
+        service.answer(&5);
         probe.is_fickle.store(true, SeqCst);
         let snapshot = service.snapshot().expect("a snapshot");
         let warnings = service.status().warnings;
         assert!(warnings[0].reason.contains("a handler isn't deterministic"), "{warnings:?}");
         assert_eq!(probe.live_clones.load(SeqCst), 1);
         service.detach();
-        let service = builder(&probe).start(scratch.path()).expect("started");
+        let service = builder(&probe).started(&scratch);
         assert_eq!((service.status().recovery_from, sum(&service)), (snapshot.next, 5));
     });
 }
@@ -141,12 +144,12 @@ fn a_replay_with_other_results_is_discarded_for_a_clone() {
 #[test]
 fn a_replay_goes_back_further_than_a_damaged_snapshot() {
     within("the snapshots are taken", || {
-        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
-        let service = builder(&probe).start(scratch.path()).expect("started");
-        service.call(&5).expect("a reply");
+        let probe = Arc::<Probe>::default();
+        let (scratch, service) = builder(&probe).fresh();
+        service.answer(&5);
         service.snapshot().expect("a snapshot");
         crate::bank::damage_snapshots(scratch.path(), &[0]);
-        service.call(&7).expect("a reply");
+        service.answer(&7);
         service.snapshot().expect("a snapshot");
         assert_eq!((probe.replayed_calls.load(SeqCst), probe.live_clones.load(SeqCst)), (3, 0));
     });
@@ -155,9 +158,9 @@ fn a_replay_goes_back_further_than_a_damaged_snapshot() {
 #[test]
 fn a_service_can_refuse_replays() {
     within("the snapshot is taken", || {
-        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
-        let service = builder(&probe).always_clone_states().start(scratch.path()).expect("started");
-        service.call(&5).expect("a reply");
+        let probe = Arc::<Probe>::default();
+        let (_scratch, service) = builder(&probe).always_clone_states().fresh();
+        service.answer(&5);
         service.snapshot().expect("a snapshot");
         assert_eq!((probe.replayed_calls.load(SeqCst), probe.live_clones.load(SeqCst)), (0, 1));
     });
@@ -166,8 +169,8 @@ fn a_service_can_refuse_replays() {
 #[test]
 fn a_stop_ends_a_replay_at_its_next_entry_and_takes_a_snapshot() {
     within("the service stops", || {
-        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
-        let service = builder(&probe).snapshot_every(10).start(scratch.path()).expect("started");
+        let probe = Arc::<Probe>::default();
+        let (_scratch, service) = builder(&probe).snapshot_every(10).fresh();
         probe.holds_replay.store(true, SeqCst);
         service.send_batch(&[1; 10]).expect("sent").wait().expect("replies");
         until("the replay has begun", || probe.replayed_calls.load(SeqCst) == 1);
@@ -199,10 +202,10 @@ disruptor! {
 #[test]
 fn a_replay_creates_no_effect() {
     within("the snapshot is taken", || {
-        let (scratch, probe) = (tempfile::tempdir().expect("a directory"), Arc::<Probe>::default());
+        let (scratch, probe) = (temporary(), Arc::<Probe>::default());
         let audited = Audited { add: Heavy { sum: 0, probe: Arc::clone(&probe) } };
-        let service = audited.service().timeout(LONG).start(scratch.path()).expect("started");
-        service.call(&5).expect("a reply");
+        let service = audited.service().timeout(LONG).started(&scratch);
+        service.answer(&5);
         service.snapshot().expect("a snapshot");
         assert_eq!((probe.replayed_calls.load(SeqCst), OPENED_EFFECTS.load(SeqCst)), (1, 1));
     });
@@ -220,12 +223,12 @@ impl Clone for Shared {
 
 impl State for Shared {
     fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
-        into.extend(self.0.lock().expect("no panic").to_le_bytes());
+        into.extend(lock(&self.0).to_le_bytes());
         Ok(())
     }
 
     fn load(&mut self, bytes: &[u8]) -> Result<(), BoxError> {
-        *self.0.lock().expect("no panic") = i64::from_le_bytes(bytes.try_into()?);
+        *lock(&self.0) = i64::from_le_bytes(bytes.try_into()?);
         Ok(())
     }
 }
@@ -236,7 +239,7 @@ disruptor! {
     reply: sum: i64;
     add(&amount) -> sum { state: Shared } = |shared, amount| {
         assert!(!is_replay(), "it would change the live state");
-        let mut sum = shared.0.lock().expect("no panic");
+        let mut sum = lock(&shared.0);
         *sum += amount;
         *sum
     };
@@ -246,11 +249,11 @@ disruptor! {
 #[test]
 fn a_shared_state_that_is_back_at_its_initial_value_is_not_replayed() {
     within("the snapshot is taken", || {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = temporary();
         let sharing = Sharing { add: Shared(Arc::default()) };
-        let service = sharing.service().timeout(LONG).start(scratch.path()).expect("started");
+        let service = sharing.service().timeout(LONG).started(&scratch);
         for amount in [5, 5, 5, -15] {
-            service.call(&amount).expect("a reply");
+            service.answer(&amount);
         }
         service.snapshot().expect("a snapshot");
         assert_eq!(service.status().warnings, vec![]);

@@ -23,6 +23,7 @@ mod retries;
 mod sessions;
 mod simulation;
 mod standby;
+mod support;
 mod timers;
 mod upgrades;
 mod voters;

@@ -9,33 +9,26 @@ use testkit::until;
 
 use crate::bank::Command::Add;
 use crate::bank::*;
+use crate::support::{Operate, Prepare, refused, temporary};
 
 fn add(bank: &BankService, calls: usize) {
-    bank.call_batch(&vec![Add(1, 1); calls]).expect("replies");
-}
-
-fn kind(started: Result<impl std::fmt::Debug, Error>) -> FailureKind {
-    match started {
-        Err(Error::Failed(failure)) => failure.kind,
-        other => panic!("{other:?}"),
-    }
+    bank.answers(&vec![Add(1, 1); calls]);
 }
 
 #[test]
 fn a_start_loads_the_last_snapshot_and_replays_the_rest() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let first = bank().start(&scratch).expect("started");
+    let (scratch, first) = bank().fresh();
     assert!(matches!(bank().start(&scratch), Err(Error::Stream(_))), "the directory is locked");
     add(&first, 100);
     let snapshot = first.snapshot().expect("written");
     add(&first, 20);
     crash(first);
 
-    let second = bank().start(&scratch).expect("recovered");
+    let second = bank().started(&scratch);
     assert_eq!((ledger(&second).balances[&1], ledger(&second).applied), (120, 20));
     assert_eq!(second.status().recovery_from, snapshot.next);
     drop(second);
-    let third = bank().start(&scratch).expect("recovered");
+    let third = bank().started(&scratch);
     assert_eq!((ledger(&third).balances[&1], ledger(&third).applied), (120, 0), "a stop writes a snapshot");
     assert!(outputs(&third).into_iter().eq((1..=120).map(|balance| format!("1={balance}"))));
 }
@@ -43,8 +36,7 @@ fn a_start_loads_the_last_snapshot_and_replays_the_rest() {
 #[test]
 fn snapshots_are_taken_by_count_and_by_time() {
     for builder in [bank().snapshot_every(10), bank().snapshot_interval(Duration::from_millis(1))] {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let bank = builder.start(&scratch).expect("started");
+        let (_scratch, bank) = builder.fresh();
         for round in 1..=2 {
             add(&bank, 10);
             until("a snapshot is written", || bank.status().snapshots >= round);
@@ -55,15 +47,14 @@ fn snapshots_are_taken_by_count_and_by_time() {
 #[test]
 fn a_damaged_snapshot_is_reported_and_replaced_by_a_replay() {
     for (damaged, replayed) in [(&[1][..], 10), (&[0, 1][..], 20)] {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let first = bank().start(&scratch).expect("started");
+        let (scratch, first) = bank().fresh();
         for _ in 0..2 {
             add(&first, 10);
             first.snapshot().expect("written");
         }
         crash(first);
         damage_snapshots(scratch.path(), damaged);
-        let second = bank().start(&scratch).expect("recovered");
+        let second = bank().started(&scratch);
         assert_eq!((ledger(&second).balances[&1], ledger(&second).applied), (20, replayed));
         assert!(second.status().snapshot_problem.expect("a problem").contains("damaged"));
         assert_eq!(outputs(&second).len(), 20);
@@ -72,67 +63,66 @@ fn a_damaged_snapshot_is_reported_and_replaced_by_a_replay() {
 
 #[test]
 fn a_snapshot_that_cannot_be_saved_or_loaded_loses_nothing() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let first = bank_of(Build { cannot_save: true, ..Build::default() }).start(&scratch).expect("started");
+    let (scratch, first) = bank_of(Build { cannot_save: true, ..Build::default() }).fresh();
     add(&first, 5);
     let error = first.snapshot().expect_err("it panics").to_string();
     assert_eq!(error, "stage `business` can't save its state: panicked: out of ink");
     add(&first, 5);
     drop(first);
-    drop(bank().start(&scratch).expect("recovered"));
+    drop(bank().started(&scratch));
 
     let newer = || bank_of(Build { cannot_load: true, ..Build::default() });
-    assert_eq!(kind(newer().start(&scratch)), FailureKind::Snapshot);
+    assert_eq!(refused(newer().start(&scratch)).kind, FailureKind::Snapshot);
     assert_eq!(ledger(&newer().ignore_snapshots().start(&scratch).expect("replayed")).balances[&1], 10);
 }
 
 #[test]
 fn retention_follows_the_snapshots_and_keeps_recent_ids() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let small = || options().keep(Retention::Size(1)).id_window(300);
     let bank = || bank().log(small()).outputs(small());
-    let first = bank().start(&scratch).expect("started");
+    let first = bank().started(&scratch);
     let oldest = |bank: &BankService| bank.log().expect("attached").first_sequence().expect("readable");
     let mut calls = 0;
     while oldest(&first) == 0 {
         add(&first, 250);
         calls += 250;
     }
-    let answer = first.request().id("recent").call(&Add(1, 1));
+    let answer = first.call_once("recent", &Add(1, 1));
     (0..3).for_each(|_| _ = first.snapshot().expect("written"));
     drop(first);
 
-    let second = bank().start(&scratch).expect("recovered");
-    assert_eq!(second.request().id("recent").call(&Add(1, 1)), answer);
+    let second = bank().started(&scratch);
+    assert_eq!(second.call_once("recent", &Add(1, 1)), answer);
     assert_eq!(ledger(&second).balances[&1], calls + 1);
     drop(second);
-    assert_eq!(kind(bank().ignore_snapshots().start(&scratch)), FailureKind::Snapshot);
+    assert_eq!(refused(bank().ignore_snapshots().start(&scratch)).kind, FailureKind::Snapshot);
 
     fs::remove_dir_all(scratch.path().join("outputs")).expect("removed");
-    let third = bank().start(&scratch).expect("recovered");
+    let third = bank().started(&scratch);
     add(&third, 1);
     assert_eq!(outputs(&third).pop(), Some(format!("1={}", calls + 2)));
     assert_eq!(third.outputs().expect("attached").committed(), calls + 2, "outputs keep their sequences");
     crash(third);
     damage_snapshots(scratch.path(), &[0, 1]);
-    assert_eq!(kind(bank().start(&scratch)), FailureKind::Snapshot);
+    assert_eq!(refused(bank().start(&scratch)).kind, FailureKind::Snapshot);
 }
 
 #[test]
 fn a_retry_is_not_applied_again_however_many_ids_have_followed() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let start = || bank().log(options().id_window(4)).start(&scratch).expect("started");
+    let scratch = temporary();
+    let start = || bank().log(options().id_window(4)).started(&scratch);
     let mut running = start();
-    let sequence = running.request().id("rent").call(&Add(1, 900)).expect("a reply").sequence;
+    let sequence = running.call_once("rent", &Add(1, 900)).expect("a reply").sequence;
     for hundred in 0..15 {
         let send = |number| running.request().id(&format!("{hundred}-{number}")).send(&Add(2, 1));
         let sent: Vec<_> = (0..100).map(|number| send(number).expect("sent")).collect();
         sent.into_iter().for_each(|pending| _ = pending.wait().expect("a reply"));
     }
     for _ in 0..2 {
-        let retried = running.request().id("rent").call(&Add(1, 900)).expect_err("the reply is too old");
+        let retried = running.call_once("rent", &Add(1, 900)).expect_err("the reply is too old");
         assert!(matches!(retried, CallError::ReplyUnavailable { sequence: at, .. } if at == sequence));
-        assert_eq!(running.request().id("rent").call(&Add(1, 5)), Err(CallError::IdReused { sequence }));
+        assert_eq!(running.call_once("rent", &Add(1, 5)), Err(CallError::IdReused { sequence }));
         assert_eq!(ledger(&running).balances[&1], 900);
         running.snapshot().expect("written");
         crash(running);
@@ -143,10 +133,10 @@ fn a_retry_is_not_applied_again_however_many_ids_have_followed() {
 #[test]
 fn a_log_that_is_behind_its_outputs_or_its_snapshot_is_refused() {
     for removed in [&["log"][..], &["log/journal", "outputs"]] {
-        let scratch = tempfile::tempdir().expect("a directory");
-        add(&bank().start(&scratch).expect("started"), 3);
+        let scratch = temporary();
+        add(&bank().started(&scratch), 3);
         removed.iter().for_each(|path| fs::remove_dir_all(scratch.path().join(path)).expect("removed"));
-        assert_eq!(kind(bank().start(&scratch)), FailureKind::LogBehind, "{removed:?}");
+        assert_eq!(refused(bank().start(&scratch)).kind, FailureKind::LogBehind, "{removed:?}");
     }
 }
 
@@ -173,11 +163,11 @@ disruptor! {
 
 #[test]
 fn numbers_that_json_cannot_hold_reach_neither_the_log_nor_a_snapshot() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let start = || Divider { divide: Ratio(0.0) }.service().log(options()).outputs(options()).start(&scratch);
+    let scratch = temporary();
+    let start = || Divider { divide: Ratio(0.0) }.service().small().start(&scratch);
     let divider = start().expect("started");
     assert!(!divider.call(&Ratio(f64::NAN)).expect_err("JSON has no NaN").may_be_applied());
-    divider.call(&Ratio(0.0)).expect("a reply");
+    divider.answer(&Ratio(0.0));
     let error = divider.snapshot().expect_err("JSON has no infinity").to_string();
     assert!(error.contains("stage `divide` can't save its state"), "{error}");
     drop(divider);
@@ -222,9 +212,8 @@ disruptor! {
 
 #[test]
 fn a_reply_an_output_or_a_state_that_would_not_read_back_is_never_stored() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let quotes = Quotes { quote: Shared::default() }.service().start(&scratch).expect("started");
-    let call = || quotes.request().id("nan").call(&1);
+    let (_scratch, quotes) = Quotes { quote: Shared::default() }.service().fresh();
+    let call = || quotes.call_once("nan", &1);
     assert!(call().expect("the first caller gets the reply itself").value.0.is_some_and(f64::is_nan));
     assert!(matches!(call(), Err(CallError::ReplyUnavailable { .. })));
     assert_eq!(quotes.status().warnings.len(), 1);
@@ -235,10 +224,10 @@ fn a_reply_an_output_or_a_state_that_would_not_read_back_is_never_stored() {
 
 #[test]
 fn outputs_that_are_missing_are_computed_again() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    add(&bank().start(&scratch).expect("started"), 3);
+    let scratch = temporary();
+    add(&bank().started(&scratch), 3);
     fs::remove_dir_all(scratch.path().join("outputs")).expect("removed");
-    assert_eq!(outputs(&bank().start(&scratch).expect("recovered")), ["1=1", "1=2", "1=3"]);
+    assert_eq!(outputs(&bank().started(&scratch)), ["1=1", "1=2", "1=3"]);
 }
 
 /// The sum of the inputs. `N` only makes the types differ.
@@ -301,39 +290,35 @@ disruptor! {
 
 #[test]
 fn all_stages_share_one_snapshot_and_a_new_stage_must_be_announced() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let one = One { total: Sum(0) }.service().log(options()).outputs(options());
-    one.start(&scratch).expect("started").call(&1_000_000).expect("a reply");
+    let scratch = temporary();
+    let one = One { total: Sum(0) }.service().small();
+    one.started(&scratch).answer(&1_000_000);
     let three = || {
         let stages = Three { total: Sum(0), beside: Sum(0), sharded: Sum(0) };
-        stages.service().log(options()).outputs(options()).snapshot_every(50)
+        stages.service().small().snapshot_every(50)
     };
-    assert_eq!(kind(three().start(&scratch)), FailureKind::Snapshot);
+    assert_eq!(refused(three().start(&scratch)).kind, FailureKind::Snapshot);
     for round in 1..=5 {
-        let service = three().new_stage("beside").new_stage("sharded").start(&scratch).expect("recovered");
+        let service = three().new_stage("beside").new_stage("sharded").started(&scratch);
         let pending: Vec<_> = (1..=200).map(|input| service.send(&input).expect("sent")).collect();
         assert!(pending.into_iter().all(|pending| pending.wait().is_ok()));
         until("a snapshot is written", || service.status().snapshots > 0);
         let workers = service.query_workers(|sum: &Sharded| sum.0).expect("answers").value;
         assert!(workers.len() == 3 && workers.iter().all(|sum| *sum > 0), "{workers:?}");
         let sums = [
-            service.query(|sum: &Total| sum.0 - 1_000_000).expect("an answer").value,
-            service.query(|sum: &Beside| sum.0).expect("an answer").value,
+            service.read(|sum: &Total| sum.0 - 1_000_000),
+            service.read(|sum: &Beside| sum.0),
             workers.iter().sum(),
         ];
         assert_eq!(sums, [round * 20_100; 3]);
         service.detach();
     }
     let replayed = three().ignore_snapshots().start(&scratch).expect("replayed");
-    assert_eq!(
-        replayed.query(|sum: &Beside| sum.0).expect("an answer").value,
-        5 * 20_100,
-        "it starts as before"
-    );
+    assert_eq!(replayed.read(|sum: &Beside| sum.0), 5 * 20_100, "it starts as before");
     drop(replayed);
     assert_eq!(three().replay(&scratch).verify().expect("replayed").difference, None);
 
-    let one = || One { total: Sum(0) }.service().log(options()).outputs(options());
-    assert_eq!(kind(one().removed_stage("beside").start(&scratch)), FailureKind::Settings);
-    one().removed_stage("beside").removed_stage("sharded").start(&scratch).expect("recovered");
+    let one = || One { total: Sum(0) }.service().small();
+    assert_eq!(refused(one().removed_stage("beside").start(&scratch)).kind, FailureKind::Settings);
+    one().removed_stage("beside").removed_stage("sharded").started(&scratch);
 }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use testkit::{LONG, until};
 
 use crate::bank::options;
+use crate::support::{Operate, open_stream, runtime, temporary};
 
 /// The output of this input doesn't read back.
 const UNREADABLE: u64 = 13;
@@ -72,7 +73,7 @@ impl Node {
     fn open(directory: &Path, is_fixed: bool) -> Self {
         let log = options().write_ahead("replicate").open(directory.join("log")).expect("opened");
         let service = Sum { add: Total { sum: 0, is_fixed } }.service().timeout(LONG).detached();
-        let outputs = options().open(directory.join("outputs")).expect("opened");
+        let outputs = open_stream(directory, "outputs");
         Self { service, raft: Arc::new(WriteAhead::new(&log)), log, outputs }
     }
 
@@ -83,7 +84,7 @@ impl Node {
 
     fn attach(&self) {
         self.service.attach(self.log.clone(), self.outputs.clone()).expect("attached");
-        self.service.wait_until_recovered(LONG).expect("recovered");
+        self.service.recover();
     }
 
     fn outputs(&self) -> Vec<Vec<u8>> {
@@ -106,12 +107,12 @@ struct Pair {
 
 impl Pair {
     fn start(is_fixed: [bool; 2]) -> Self {
-        let (scratch, (sender, batches)) = (tempfile::tempdir().expect("a directory"), mpsc::channel());
+        let (scratch, (sender, batches)) = (temporary(), mpsc::channel());
         let [leader, standby] =
             [0, 1].map(|it| Node::open(&scratch.path().join(it.to_string()), is_fixed[it]));
         let raft = Arc::clone(&leader.raft);
         thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+            let runtime = runtime();
             for batch in std::iter::from_fn(|| runtime.block_on(raft.take())).flatten() {
                 drop(sender.send(Arc::clone(&batch)));
                 drop(raft.commit(&batch));
@@ -138,9 +139,9 @@ impl Pair {
 
     /// Makes a call, tells the standby that the leader has checked it, and returns its sequence.
     fn call_and_announce(&self, amount: u64) -> Sequence {
-        let sequence = self.leader.service.call(&amount).expect("a reply").sequence;
+        let sequence = self.leader.service.answer(&amount).sequence;
         until("the leader has checked the call", || {
-            self.leader.service.call(&0).expect("a reply");
+            self.leader.service.answer(&0);
             self.leader.raft.checked().contains(&sequence)
         });
         self.standby.raft.set_checked(self.leader.raft.checked());
@@ -150,7 +151,7 @@ impl Pair {
     /// Returns the sequence of the call.
     fn refuse(&self) -> Sequence {
         assert!(matches!(self.leader.service.call(&UNREADABLE), Err(CallError::Invalid { .. })));
-        self.leader.service.wait_until_recovered(LONG).expect("recovered");
+        self.leader.service.recover();
         self.leader.service.status().skips[0].sequence
     }
 
@@ -176,7 +177,7 @@ fn a_standby_checks_only_the_outputs_that_its_leader_has_not_or_that_may_be_refu
     pair.copy_entries(last);
     assert_eq!(pair.until_standby_fails("unlucky"), (FailureKind::Input, Some(refused)));
     pair.copy_note("decisions");
-    until("the standby has recovered", || pair.standby.service.status().phase == Phase::Standby);
+    pair.standby.service.reach(Phase::Standby);
     assert_eq!(pair.standby.total_after(last), 3);
     until("the standby has the leader's outputs, up to the last call that it got", || {
         let copied = pair.standby.outputs();
@@ -187,7 +188,7 @@ fn a_standby_checks_only_the_outputs_that_its_leader_has_not_or_that_may_be_refu
 #[test]
 fn a_new_leader_never_refuses_a_call_that_the_former_one_may_have_answered() {
     let pair = Pair::start([true, false]);
-    let answered = pair.leader.service.call(&UNREADABLE).expect("a reply").sequence;
+    let answered = pair.leader.service.answer(&UNREADABLE).sequence;
     pair.copy_entries(answered);
     assert_eq!(pair.until_standby_fails("may have been answered"), (FailureKind::Input, Some(answered)));
     pair.standby.lead();
@@ -204,7 +205,7 @@ fn a_new_leader_refuses_a_call_that_the_former_one_has_not_refused_in_time() {
     pair.copy_entries(refused);
     assert_eq!(pair.until_standby_fails("unlucky"), (FailureKind::Input, Some(refused)));
     pair.standby.lead();
-    until("the new leader serves", || pair.standby.service.status().phase == Phase::Live);
+    pair.standby.service.reach(Phase::Live);
     assert_eq!(pair.standby.service.status().skips[0].sequence, refused);
     pair.standby.service.detach();
 }

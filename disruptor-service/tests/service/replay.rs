@@ -4,19 +4,20 @@ use disruptor_service::{FailureKind, Retention};
 
 use crate::bank::Command::{Add, Poison, Remind};
 use crate::bank::*;
+use crate::support::{Operate, Prepare, temporary};
 
 #[test]
 fn a_running_service_can_be_verified_and_inspected_without_effects() {
-    let (scratch, notified) = (tempfile::tempdir().expect("a directory"), Notified::default());
-    let running = bank().start(&scratch).expect("started");
-    running.call_batch(&[Add(1, 1), Remind(9, 3_600_000), Add(1, 2)]).expect("replies");
+    let (scratch, notified) = (temporary(), Notified::default());
+    let running = bank().started(&scratch);
+    running.answers(&[Add(1, 1), Remind(9, 3_600_000), Add(1, 2)]);
     running.snapshot().expect("written");
     running.call(&Poison).expect_err("it panics");
     testkit::until("the service has failed", || running.status().failure.is_some());
-    let poison = running.status().failure.and_then(|it| it.sequence).expect("a sequence");
+    let poison = running.failed_at();
     assert_eq!(bank().replay(&scratch).verify().map_err(|it| it.sequence), Err(Some(poison)));
     running.skip(poison).expect("skipped");
-    let last = running.call(&Add(1, 4)).expect("a reply").sequence;
+    let last = running.answer(&Add(1, 4)).sequence;
     wait_for_hashes(&running);
 
     let replay = notifying(&notified).replay(&scratch);
@@ -36,8 +37,8 @@ fn a_running_service_can_be_verified_and_inspected_without_effects() {
 
 #[test]
 fn another_build_learns_its_first_difference() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    bank().start(&scratch).expect("started").call_batch(&[Add(1, 1), Add(2, 1), Add(2, 1)]).expect("replies");
+    let scratch = temporary();
+    bank().started(&scratch).answers(&[Add(1, 1), Add(2, 1), Add(2, 1)]);
     let verify = |build| bank_of(build).replay(&scratch).verify();
     assert_eq!(
         verify(Build { favours: Some(2), ..Build::default() }).expect("replayed").to_string(),
@@ -53,16 +54,14 @@ fn another_build_learns_its_first_difference() {
 
 #[test]
 fn a_log_that_retention_has_shortened_is_replayed_from_its_oldest_snapshot() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let running =
-        bank().log(options().keep(Retention::Size(1)).id_window(1)).start(&scratch).expect("started");
+    let (scratch, running) = bank().log(options().keep(Retention::Size(1)).id_window(1)).fresh();
     while running.log().expect("attached").first_sequence().expect("readable") == 0 {
-        running.call_batch(&vec![Add(1, 1); 250]).expect("replies");
+        running.answers(&vec![Add(1, 1); 250]);
         running.snapshot().expect("written");
     }
     drop(running);
     // Without a retention, no further snapshot follows this call but the last one.
-    bank().start(&scratch).expect("recovered").call(&Add(1, 1)).expect("a reply");
+    bank().started(&scratch).answer(&Add(1, 1));
     let verified = bank().replay(&scratch).verify().expect("replayed");
     assert!(verified.first > 0 && verified.calls > 0 && verified.difference.is_none(), "{verified}");
     assert!(bank().replay(&scratch).state_at(0).expect_err("it was removed").reason.contains("choose from"));

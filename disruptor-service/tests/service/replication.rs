@@ -11,6 +11,7 @@ use disruptor_service::{
 use testkit::{LONG, until};
 
 use crate::bank::options;
+use crate::support::{Operate, open_stream, temporary};
 
 /// `unmarshal` panics on this input.
 const POISON: u64 = 666;
@@ -70,10 +71,8 @@ impl<D: Declaration> Leader<D> {
         let replication = log.named("standby", Start::First).expect("a consumer");
         let service = declare(Arc::new(unmarshal)).timeout(LONG).detached();
         service.lead();
-        service
-            .attach(log.clone(), options().open(directory.join("outputs")).expect("opened"))
-            .expect("attached");
-        service.wait_until_recovered(LONG).expect("recovered");
+        service.attach(log.clone(), open_stream(directory, "outputs")).expect("attached");
+        service.recover();
         Self { service, replication, unmarshalled, _log: log }
     }
 
@@ -104,11 +103,9 @@ macro_rules! tests {
 
             #[test]
             fn unmarshal_works_during_replication_and_business_waits_for_both() {
-                let scratch = tempfile::tempdir().expect("a directory");
+                let scratch = temporary();
                 let mut leader = leader(scratch.path());
-                let total = |leader: &Leader<$declaration<(), ()>>| {
-                    leader.service.query(|it: &Total| it.0).expect("an answer").value
-                };
+                let total = |leader: &Leader<$declaration<(), ()>>| leader.service.read(|it: &Total| it.0);
                 let [first, second, third] = [1, 2, 3].map(|calls| {
                     let pending = leader.service.send(&1).expect("sent");
                     leader.until_unmarshalled(calls);
@@ -131,7 +128,7 @@ macro_rules! tests {
 
             #[test]
             fn a_failure_in_unmarshal_counts_only_once_its_call_is_committed() {
-                let scratch = tempfile::tempdir().expect("a directory");
+                let scratch = temporary();
                 let mut leader = leader(scratch.path());
                 let [first, poison] = [1, POISON].map(|raw| leader.service.send(&raw).expect("sent"));
                 leader.until_unmarshalled(2);

@@ -10,6 +10,7 @@ use testkit::until;
 
 use self::small_disk::SmallDisk;
 use crate::bank::{BankService, Command, Ledger, bank, crash, ledger, options};
+use crate::support::{Prepare, temporary};
 
 const LIMIT: Retention = Retention::Size(256 << 10);
 
@@ -31,7 +32,7 @@ fn kept(stream: Option<Stream>) -> i64 {
 
 #[test]
 fn the_log_and_the_outputs_each_keep_their_size() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let bank = start(&scratch.path().join("log"), LIMIT, Retention::All);
     until("it serves", || bank.call(&Command::Nothing).is_ok());
     assert!((0..300).all(|_| call_often(&bank, &Command::Add(1, 1))));
@@ -63,7 +64,7 @@ fn a_new_retention_frees_a_disk_that_is_full_already() {
         (Command::Add(1, 1), age, age),
         (Command::Emit(2_000), Retention::All, age),
     ] {
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = temporary();
         let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 8 << 20) else { return };
         let bank = start(&disk.0, Retention::All, Retention::All);
         until("it serves", || bank.call(&Command::Add(2, 7)).is_ok());
@@ -74,7 +75,8 @@ fn a_new_retention_frees_a_disk_that_is_full_already() {
         for _ in 0..20 {
             until("it serves again", || call_often(&bank, &command));
         }
-        // Outputs are written after their replies, so the last ones can fill the disk again until some expire.
+        // Outputs are written after their replies, so the last ones can fill the disk again until some
+        // expire.
         until("the state is intact", || {
             bank.query(|it: &Ledger| it.balances[&2]).is_ok_and(|it| it.value == 7)
         });
@@ -83,9 +85,9 @@ fn a_new_retention_frees_a_disk_that_is_full_already() {
 
 #[test]
 fn a_service_stops_on_a_full_disk_without_waiting_for_room() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 8 << 20) else { return };
-    let bank = bank().timeout(std::time::Duration::MAX).start(&disk.0).expect("started");
+    let bank = bank().timeout(std::time::Duration::MAX).started(&disk.0);
     while call_often(&bank, &Command::Add(1, 1)) {}
     testkit::within("the stop", move || bank.stop()).expect("no failure");
 }

@@ -8,6 +8,8 @@ use disruptor_service::{CallError, disruptor, stored_as_json};
 use serde::{Deserialize, Serialize};
 use testkit::within;
 
+use crate::support::{Prepare, runtime, temporary};
+
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Parcel {
@@ -42,11 +44,11 @@ fn parcel(route: &[u8]) -> Parcel {
 #[test]
 fn maps_and_sets_may_change_their_order_but_lists_may_not() {
     within("retries", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let scratch = temporary();
+        let runtime = runtime();
         let mut first = None;
         for _ in 0..2 {
-            let post = Post {}.service().start(&scratch).expect("started");
+            let post = Post {}.service().started(&scratch);
             let request = || post.request().id("a");
             let in_flight = [(); 2].map(|()| request().send(&parcel(&[1, 2])).expect("sent"));
             let mut answers = Vec::from(in_flight.map(|pending| pending.wait()));
@@ -68,9 +70,9 @@ fn maps_and_sets_may_change_their_order_but_lists_may_not() {
 #[test]
 fn the_hash_of_a_body_is_invisible_to_the_comparison_of_earlier_releases() {
     within("retries", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        let start = || Post {}.service().start(&scratch).expect("started");
+        let scratch = temporary();
+        let runtime = runtime();
+        let start = || Post {}.service().started(&scratch);
         let (post, input) = (start(), Parcel { route: vec![7], ..Parcel::default() });
         let answers = ["a", "a/1"].map(|id| {
             let sent = post.request().id(id).send_parsed(Body::new(b"{}", true), Ok(&input));

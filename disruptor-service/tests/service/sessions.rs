@@ -13,6 +13,8 @@ use disruptor_service::{
 use serde::{Deserialize, Serialize};
 use testkit::{LONG, until};
 
+use crate::support::{Operate, Prepare, runtime, temporary};
+
 disruptor! {
     struct Chat;
     ring: 16;
@@ -89,7 +91,7 @@ fn chat(grace: Duration) -> Builder<Chat<()>> {
 }
 
 fn room(chat: &ChatService) -> Room {
-    chat.query(Room::clone).expect("an answer").value
+    chat.read(Room::clone)
 }
 
 fn enter(chat: &ChatService, name: &str) -> LocalSession<Chat<()>> {
@@ -114,8 +116,7 @@ fn connect(chat: &ChatService, resume: Resume, since: Option<i64>) -> Connection
         session: Some(resume),
         last_reply: None,
     };
-    let (runtime, mut connection) =
-        (tokio::runtime::Builder::new_current_thread().build().expect("built"), None);
+    let (runtime, mut connection) = (runtime(), None);
     until("it connects", || {
         connection = runtime.block_on(chat.connect(hello.clone())).ok();
         connection.is_some()
@@ -145,8 +146,7 @@ fn shout(connection: &mut Connection<Chat<()>>, first: u64, calls: usize) -> Res
 
 #[test]
 fn callers_are_the_same_in_a_replay_and_get_no_reply_of_another() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let first = chat(LONG).start(&scratch).expect("started");
+    let (scratch, first) = chat(LONG).fresh();
     let callers = [Caller::user("anna"), Caller::user("ben"), Caller::token("anna"), Caller::token("shop")];
     let call = |chat: &ChatService, caller| chat.request().caller(caller).id("1").call(&Command::Remind);
     let answers = callers.each_ref().map(|caller| call(&first, caller));
@@ -163,22 +163,21 @@ fn callers_are_the_same_in_a_replay_and_get_no_reply_of_another() {
             .map(|it| it.and_then(|it| it.wait()).expect("a reply").value.0)
             .eq(many.into_iter().map(Some))
     );
-    assert_eq!(first.call(&Command::Remind).expect("a reply").value, Who(None, None));
+    assert_eq!(first.reply(&Command::Remind), Who(None, None));
     let before = room(&first);
     first.detach();
-    let second = chat(LONG).start(&scratch).expect("recovered");
+    let second = chat(LONG).started(&scratch);
     assert_eq!((callers.each_ref().map(|caller| call(&second, caller)), room(&second)), (answers, before));
 }
 
 #[test]
 fn a_session_outlasts_a_recovery_and_closes_once() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let chat = chat(LONG).start(&scratch).expect("started");
+    let (_scratch, chat) = chat(LONG).fresh();
     let (anna, ben) = (enter(&chat, "anna"), enter(&chat, "ben"));
     anna.send(&Command::Shout(0)).expect("sent");
     chat.snapshot().expect("written");
     assert!(chat.call(&Command::Panic).is_err());
-    chat.skip(chat.status().failure.and_then(|it| it.sequence).expect("it has failed")).expect("skipped");
+    chat.skip(chat.failed_at()).expect("skipped");
     ben.send(&Command::Shout(0)).expect("sent");
     assert_eq!([(); 3].map(|()| next(&anna)), ["reply", r#""anna""#, r#""ben""#]);
     assert_eq!([(); 3].map(|()| next(&ben)), [r#""anna""#, "reply", r#""ben""#]);
@@ -192,8 +191,7 @@ fn a_session_outlasts_a_recovery_and_closes_once() {
 
 #[test]
 fn a_gateway_waits_for_room_and_can_close_while_the_service_has_failed() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let chat = chat(LONG).log(disruptor_service::Options::new().ring(8)).start(&scratch).expect("started");
+    let (_scratch, chat) = chat(LONG).log(disruptor_service::Options::new().ring(8)).fresh();
     let anna = enter(&chat, "anna");
     std::thread::scope(|scope| {
         scope.spawn(|| (0..50).for_each(|_| anna.send(&Command::Shout(0)).expect("sent")));
@@ -201,31 +199,31 @@ fn a_gateway_waits_for_room_and_can_close_while_the_service_has_failed() {
     });
     assert!(chat.call(&Command::Panic).is_err() && anna.receive(LONG).is_err());
     anna.close();
-    chat.skip(chat.status().failure.and_then(|it| it.sequence).expect("it has failed")).expect("skipped");
+    chat.skip(chat.failed_at()).expect("skipped");
     assert_eq!(anna.receive(LONG), Err(CallError::SessionClosed));
     assert_eq!(room(&chat).closed, [(anna.id(), CloseReason::Left)]);
 }
 
 #[test]
 fn after_a_restart_messages_wait_for_the_resent_calls_and_an_absent_client_expires() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (first, mut resume) = (chat(LONG).start(&scratch).expect("started"), Resume::default());
+    let scratch = temporary();
+    let (first, mut resume) = (chat(LONG).started(&scratch), Resume::default());
     let mut connection = connect(&first, resume, None);
     let since = Some(connection.sequence());
     resume.session = connection.session().map(|(session, _)| session);
     shout(&mut connection, 0, 2).expect("sent");
     first.stop().expect("stopped");
 
-    let second = chat(LONG).start(&scratch).expect("recovered");
+    let second = chat(LONG).started(&scratch);
     let mut connection = connect(&second, resume, since);
     assert_eq!(drain(&mut connection, &mut resume), ["message 0"]);
     shout(&mut connection, 0, 2).expect("sent");
     assert_eq!(drain(&mut connection, &mut resume), ["reply 0", "message 1", "reply 1", "message 2"]);
-    second.call(&Command::Shout(0)).expect("a reply");
+    second.answer(&Command::Shout(0));
     second.detach();
 
     for _ in 0..2 {
-        let third = chat(Duration::ZERO).start(&scratch).expect("recovered");
+        let third = chat(Duration::ZERO).started(&scratch);
         until("the session expires", || third.status().sessions == 0);
         let mut connection = connect(&third, resume, since);
         let ending = connection.ending().expect("it is closed");
@@ -244,8 +242,7 @@ fn after_a_restart_messages_wait_for_the_resent_calls_and_an_absent_client_expir
 
 #[test]
 fn a_session_does_not_expire_while_its_client_waits_for_the_service() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let chat = chat(Duration::from_secs(1)).start(&scratch).expect("started");
+    let (_scratch, chat) = chat(Duration::from_secs(1)).fresh();
     let old = connect(&chat, Resume::default(), None);
     let resume = Resume { session: old.session().map(|(session, _)| session), ..Resume::default() };
     let [(began, has_begun), (end, may_end)] = [(); 2].map(|()| std::sync::mpsc::channel());
@@ -265,15 +262,14 @@ fn a_session_does_not_expire_while_its_client_waits_for_the_service() {
         drop(old);
         std::thread::sleep(Duration::from_millis(1_500));
         end.send(()).expect("the query waits");
-        let opened = tokio::runtime::Builder::new_current_thread().build().expect("built").block_on(opening);
+        let opened = runtime().block_on(opening);
         assert_eq!(opened.expect("connected").session().map(|(session, _)| session), resume.session);
     });
 }
 
 #[test]
 fn a_snapshot_between_the_calls_of_one_message_keeps_their_caller() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let first = chat(LONG).start(&scratch).expect("started");
+    let (scratch, first) = chat(LONG).fresh();
     let mut connection = connect(&first, Resume::default(), None);
     shout(&mut connection, 0, 3).expect("sent");
     until("the calls are applied", || room(&first).seen.values().sum::<u64>() == 3);
@@ -284,13 +280,12 @@ fn a_snapshot_between_the_calls_of_one_message_keeps_their_caller() {
     log.publish(continued).expect("published").wait().expect("committed");
     drop(log);
     first.detach();
-    assert_eq!(Vec::from_iter(room(&chat(LONG).start(&scratch).expect("recovered")).seen.into_values()), [4]);
+    assert_eq!(Vec::from_iter(room(&chat(LONG).started(&scratch)).seen.into_values()), [4]);
 }
 
 #[test]
 fn a_client_that_does_not_read_loses_its_session_and_delays_nobody() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let chat = chat(LONG).start(&scratch).expect("started");
+    let (_scratch, chat) = chat(LONG).fresh();
     let (deaf, ben) = (enter(&chat, "deaf"), enter(&chat, "ben"));
     for _ in 0..34 {
         ben.send(&Command::Shout(1 << 20)).expect("sent");
@@ -304,8 +299,7 @@ fn a_client_that_does_not_read_loses_its_session_and_delays_nobody() {
 
 #[test]
 fn a_program_that_seeds_its_random_numbers_gets_separate_sessions() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let chat = chat(LONG).start(&scratch).expect("started");
+    let (_scratch, chat) = chat(LONG).fresh();
     let [anna, ben] = ["anna", "ben"].map(|name| {
         fastrand::seed(1);
         chat.open_session(Some(Caller::user(name))).expect("opened")
@@ -315,11 +309,10 @@ fn a_program_that_seeds_its_random_numbers_gets_separate_sessions() {
 
 #[test]
 fn a_handler_that_panics_can_be_skipped_and_a_service_without_sessions_says_so() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let plain = Chat { talk: Room::default() }.service().start(&scratch).expect("started");
+    let (scratch, plain) = Chat { talk: Room::default() }.service().fresh();
     assert!(matches!(plain.open_session(None), Err(CallError::Invalid { .. })));
     drop(plain);
-    let chat = chat(LONG).start(&scratch).expect("started");
+    let chat = chat(LONG).started(&scratch);
     assert!(matches!(chat.open_session(Some(Caller::user("poison"))), Err(CallError::Failed(_))));
     chat.skip(0).expect("skipped");
     enter(&chat, "anna").send(&Command::Remind).expect("sent");

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use disruptor_engine::lock;
 use disruptor_service::simulation::{Counterexample, Fault, Random};
 use disruptor_service::{BoxError, Declaration, Simulation, State, disruptor};
 
@@ -55,7 +56,7 @@ fn a_correct_service_survives_every_kind_of_step_and_a_seed_repeats() {
     let report = run();
     let counts = [report.retries, report.ticks, report.snapshots, report.restarts, report.failovers];
     assert!(counts.iter().all(|count| *count > 0), "{report:?}");
-    let effects = notified.lock().expect("not poisoned").len() as u64;
+    let effects = lock(&notified).len() as u64;
     assert!(
         effects > report.calls && effects < 2 * report.calls,
         "only the leader runs effects, and repeats a few"
@@ -185,7 +186,7 @@ fn it_finds_state_in_a_plain_stage() {
 fn it_finds_state_that_all_replicas_share() {
     static CALLS: Mutex<u64> = Mutex::new(0);
     let shared = |_: &Counts| {
-        let mut calls = CALLS.lock().expect("not poisoned");
+        let mut calls = lock(&CALLS);
         *calls += 1;
         *calls
     };
@@ -196,7 +197,7 @@ fn it_finds_state_that_all_replicas_share() {
 fn a_second_process_finds_a_table_in_a_static() {
     static NUMBERS: Mutex<BTreeMap<u64, u64>> = Mutex::new(BTreeMap::new());
     let intern = |counts: &Counts| {
-        let mut numbers = NUMBERS.lock().expect("not poisoned");
+        let mut numbers = lock(&NUMBERS);
         let next = numbers.len() as u64;
         *numbers.entry(counts.sorted.values().sum()).or_insert(next)
     };

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use disruptor_engine::Message;
+use disruptor_engine::lock;
 use disruptor_service::{
     Builder, Context, FailureKind, Phase, Sequence, Simulation, Start, disruptor, state_as_json,
     stored_as_json,
@@ -11,8 +12,9 @@ use disruptor_service::{
 use serde::{Deserialize, Serialize};
 use testkit::{LONG, until};
 
-use crate::bank::options;
 use Order::{Cancel, Note, Periodic, Poison, Schedule, Set, WrongType};
+
+use crate::support::{Operate, Prepare, open_stream, temporary};
 
 /// Times are seconds since 1970, so small ones are long overdue.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,69 +101,61 @@ fn planner(shown: &Shown) -> Builder<Planner<(), ()>> {
 
 fn delayed(shown: &Shown, seconds: u64) -> Builder<Planner<(), ()>> {
     let shown = Arc::clone(shown);
-    let show = move |order: &Order, _: Sequence| shown.lock().expect("not poisoned").push(order.clone());
-    Planner { write: Diary(Vec::new(), seconds), show }
-        .service()
-        .log(options())
-        .outputs(options())
-        .timeout(LONG)
+    let show = move |order: &Order, _: Sequence| lock(&shown).push(order.clone());
+    Planner { write: Diary(Vec::new(), seconds), show }.service().small().timeout(LONG)
 }
 
 fn start(directory: &tempfile::TempDir) -> PlannerService {
-    planner(&Shown::default()).start(directory).expect("started")
+    planner(&Shown::default()).started(directory)
 }
 
 fn diary(planner: &PlannerService) -> Vec<u64> {
-    planner.query(|diary: &Diary| diary.0.clone()).expect("an answer").value
+    planner.read(|diary: &Diary| diary.0.clone())
 }
 
 #[test]
 fn overdue_timers_that_set_one_another_fire_in_order_before_the_next_call() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let planner = start(&scratch);
-    planner.call_batch(&[Set(CHAINED, CHAINED), Note(0)]).expect("replies");
+    planner.answers(&[Set(CHAINED, CHAINED), Note(0)]);
     assert!(diary(&planner).into_iter().eq((CHAINED..2 * CHAINED).chain([0])));
 
     // The cycle never ends, but each entry does.
-    planner.call_batch(&[Set(CYCLE[0], 1), Cancel(CYCLE[0]), Cancel(CYCLE[1])]).expect("replies");
+    planner.answers(&[Set(CYCLE[0], 1), Cancel(CYCLE[0]), Cancel(CYCLE[1])]);
     assert!(diary(&planner).len() >= 2 * CHAINED as usize);
 }
 
 #[test]
 fn scheduled_calls_and_plain_timers_arrive_in_order_before_a_later_call_and_reach_the_effects() {
-    let (scratch, shown) = (tempfile::tempdir().expect("a directory"), Shown::default());
-    let first = planner(&shown).start(&scratch).expect("started");
+    let (scratch, shown) = (temporary(), Shown::default());
+    let first = planner(&shown).started(&scratch);
     let orders = vec![(7, 12, Set(50, 14)), (1, 10, Periodic(10, 15)), (8, 20, Cancel(9)), (9, 21, Note(99))];
-    first.call(&Schedule(orders)).expect("a reply");
-    assert_eq!(first.call(&Note(0)).expect("a reply").value, 9);
+    first.answer(&Schedule(orders));
+    assert_eq!(first.reply(&Note(0)), 9);
     let expected = [10, 11, 12, 13, 50, 14, 15, 1, 0];
     assert_eq!((diary(&first), first.status().timers), (expected.to_vec(), 0));
-    until("the effect has run", || shown.lock().expect("not poisoned").last() == Some(&Note(0)));
-    assert_eq!(shown.lock().expect("not poisoned").len(), 10);
+    until("the effect has run", || lock(&shown).last() == Some(&Note(0)));
+    assert_eq!(lock(&shown).len(), 10);
     first.detach();
 
     let second = start(&scratch);
-    second.call(&Note(0)).expect("a reply");
+    second.answer(&Note(0));
     assert_eq!(diary(&second)[..], [&expected[..], &[0]].concat(), "a replay schedules nothing twice");
 }
 
 #[test]
 fn many_overdue_calls_share_their_syncs_and_one_that_they_schedule_keeps_its_place() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let first = start(&scratch);
     let mut orders: Vec<_> = (10..100).map(|id| (id, 10 * id, Note(10 * id))).collect();
     orders.push((5, 495, Schedule(vec![(6, 505, Note(505))])));
-    first.call(&Schedule(orders)).expect("a reply");
-    first.call(&Note(1_000)).expect("a reply");
+    first.answer(&Schedule(orders));
+    first.answer(&Note(1_000));
     let mut expected: Vec<_> = (10..=100).map(|id| 10 * id).chain([505]).collect();
     expected.sort_unstable();
     assert_eq!(diary(&first), expected);
-    let (mut log, mut batches) = (first.log().expect("attached").consumer(Start::First), 0);
-    while let Some(entry) = log.try_next().expect("readable") {
-        batches += u32::from(entry.causation().is_some_and(|origin| !origin.ends_with('?')));
-    }
+    let batches = count_batches(&first);
     assert!((2..15).contains(&batches), "{batches}");
-    drop(log);
     first.detach();
     assert_eq!(diary(&start(&scratch)), expected, "a replay voids the same calls");
     assert_eq!(planner(&Shown::default()).replay(&scratch).verify().expect("replayed").difference, None);
@@ -169,100 +163,94 @@ fn many_overdue_calls_share_their_syncs_and_one_that_they_schedule_keeps_its_pla
 
 #[test]
 fn overdue_timers_of_alternating_kinds_share_their_syncs() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let first = start(&scratch);
     let setters = (540..600).map(|id| (id + 1_000, 1, Set(10 * id + 5, 10 * id + 5)));
     let mut orders: Vec<_> = setters.chain((540..600).map(|id| (id, 10 * id, Note(10 * id)))).collect();
     orders.push((5, 5_501, Schedule(vec![(6, 5_502, Note(5_502))])));
-    first.call(&Schedule(orders)).expect("a reply");
-    first.call(&Note(6_000)).expect("a reply");
+    first.answer(&Schedule(orders));
+    first.answer(&Note(6_000));
     let mut expected: Vec<_> = (5_400..=6_000).step_by(5).chain([5_502]).collect();
     expected.sort_unstable();
     assert_eq!(diary(&first), expected);
-    let (mut log, mut batches) = (first.log().expect("attached").consumer(Start::First), 0);
-    while let Some(entry) = log.try_next().expect("readable") {
-        batches += u32::from(entry.causation().is_some_and(|origin| !origin.ends_with('?')));
-    }
+    let batches = count_batches(&first);
     assert!(batches < 20, "{batches}");
-    drop(log);
     first.detach();
     assert_eq!(diary(&start(&scratch)), expected);
 }
 
 #[test]
 fn timers_keep_their_pace_after_the_clock_was_ahead() {
-    let (scratch, tomorrow) = (tempfile::tempdir().expect("a directory"), in_a_day());
+    let (scratch, tomorrow) = (temporary(), in_a_day());
     drop(start(&scratch));
-    let log = options().open(scratch.path().join("log")).expect("opened");
+    let log = open_stream(&scratch, "log");
     let tick = Message::new("").kind("service.tick").time(at(tomorrow) - Duration::from_millis(300));
     log.publisher().publish(tick).expect("published").wait().expect("committed");
     drop(log);
 
     let planner = start(&scratch);
-    planner.call_batch(&[Set(1, tomorrow), Schedule(vec![(2, tomorrow, Note(2))])]).expect("replies");
+    planner.answers(&[Set(1, tomorrow), Schedule(vec![(2, tomorrow, Note(2))])]);
     until("both have fired", || diary(&planner) == [1, 2]);
     assert!(planner.status().warnings[0].reason.contains("far from the system's clock"));
 }
 
 #[test]
 fn a_build_with_a_longer_delay_does_not_repeat_a_scheduled_call() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let first = start(&scratch);
-    first.call(&Schedule(vec![(1, 5, Note(1))])).expect("a reply");
-    first.call(&Note(2)).expect("a reply");
+    first.answer(&Schedule(vec![(1, 5, Note(1))]));
+    first.answer(&Note(2));
     first.detach();
     let later = || delayed(&Shown::default(), in_a_day());
     assert!(later().start(&scratch).is_err(), "it schedules the call for another time");
-    let second = later().accept_divergence(0).start(&scratch).expect("recovered");
+    let second = later().accept_divergence(0).started(&scratch);
     assert_eq!((diary(&second), second.status().timers), (vec![1, 2], 0));
 }
 
 #[test]
 fn a_call_that_is_already_in_the_log_does_not_see_the_time_pass_a_scheduled_call() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let (first, due) = (start(&scratch), in_a_day());
-    first
-        .call_batch(&[Schedule(vec![(1, due, Note(1))]), Set(2, due - 1), Set(3, due + 1)])
-        .expect("replies");
+    first.answers(&[Schedule(vec![(1, due, Note(1))]), Set(2, due - 1), Set(3, due + 1)]);
     drop(first);
     let second = start(&scratch);
     let late = Message::new(r#"{"Note":0}"#).time(at(due + 5));
     second.log().expect("attached").publisher().publish(late).expect("published").wait().expect("committed");
-    second.call(&Note(0)).expect("a reply");
+    second.answer(&Note(0));
     assert_eq!((diary(&second), second.status().timers), (vec![2, 0, 0], 2));
 }
 
 #[test]
 fn a_cycle_of_scheduled_calls_and_a_skipped_one_let_other_calls_through() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let planner = start(&scratch);
-    planner.call(&Schedule(vec![(1, 5, Poison), (2, 5, Cancel(3)), (3, 5, Note(3))])).expect("a reply");
-    until("the service has failed", || planner.status().phase == Phase::Failed);
-    planner.skip(planner.status().failure.and_then(|it| it.sequence).expect("a sequence")).expect("skipped");
-    planner.call(&Note(4)).expect("a reply");
+    planner.answer(&Schedule(vec![(1, 5, Poison), (2, 5, Cancel(3)), (3, 5, Note(3))]));
+    planner.reach(Phase::Failed);
+    planner.skip(planner.failed_at()).expect("skipped");
+    planner.answer(&Note(4));
     assert_eq!(diary(&planner), [1, 4], "a call that is in the log can still be cancelled");
 
     let nested = (0..20).fold(Note(5), |inner, _| Schedule(vec![(1, 1, inner)]));
-    planner.call(&nested).expect("a reply");
+    planner.answer(&nested);
     until("the chain has ended", || diary(&planner).last() == Some(&5));
 }
 
 #[test]
 fn scheduling_a_value_of_another_type_refuses_the_call() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let planner = start(&scratch);
     let error = planner.call(&WrongType).expect_err("refused");
     assert!(!error.may_be_applied() && error.to_string().contains("it is a `u64`"), "{error}");
-    assert_eq!(planner.call(&Note(1)).expect("a reply").value, 1);
+    assert_eq!(planner.reply(&Note(1)), 1);
 }
 
 #[test]
 fn a_refused_call_costs_only_one_recovery_however_often_it_is_sent() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let planner = start(&scratch);
     for number in 1..5 {
         assert!(!planner.call(&WrongType).expect_err("refused").may_be_applied());
-        assert_eq!(planner.call(&Note(0)).expect("a reply").value, number);
+        assert_eq!(planner.reply(&Note(0)), number);
     }
     assert_eq!(planner.status().recoveries, 2);
     until("the next replay is short", || planner.status().snapshot.is_some());
@@ -303,19 +291,27 @@ disruptor! {
 
 #[test]
 fn a_timer_that_nothing_handles_stops_a_new_service_and_warns_in_an_older_one() {
-    let forgetful = || Forgetful { remind: Deaf }.service().log(options()).outputs(options());
+    let forgetful = || Forgetful { remind: Deaf }.service().small();
     let found = Simulation::new(forgetful, |_| 7).run().expect_err("a fault");
     assert!(found.description.contains("nothing handles the timers of `remind`"), "{found}");
 
-    let scratch = tempfile::tempdir().expect("a directory");
-    let new = forgetful().start(&scratch).expect("started");
-    new.call(&7).expect("a reply");
-    until("the service has failed", || new.status().phase == Phase::Failed);
+    let (scratch, new) = forgetful().fresh();
+    new.answer(&7);
+    new.reach(Phase::Failed);
     assert_eq!(new.status().failure.expect("a failure").kind, FailureKind::Timer(7));
     drop(new);
 
     std::fs::remove_dir_all(scratch.path().join("log/consumers/_note-manifest")).expect("removed");
     let old = forgetful().start(&scratch).expect("it was stored without a manifest");
-    old.call_batch(&[8, 9]).expect("replies");
+    old.answers(&[8, 9]);
     until("both timers are counted", || old.status().warnings.first().is_some_and(|it| it.count == 2));
+}
+
+/// Counts the batches of scheduled calls in the log. Only the first call of a batch isn't tentative.
+fn count_batches(planner: &PlannerService) -> u32 {
+    let (mut log, mut batches) = (planner.log().expect("attached").consumer(Start::First), 0);
+    while let Some(entry) = log.try_next().expect("readable") {
+        batches += u32::from(entry.causation().is_some_and(|origin| !origin.ends_with('?')));
+    }
+    batches
 }

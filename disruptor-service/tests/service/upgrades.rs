@@ -6,6 +6,7 @@ use std::sync::mpsc;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use disruptor_engine::lock;
 use disruptor_service::{Builder, Context, Error, FailureKind, Retention, Start, disruptor, state_as_json};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,7 @@ use testkit::{LONG, until};
 
 use crate::bank::Command::{Add, Nothing, Poison};
 use crate::bank::*;
+use crate::support::{Operate, Prepare, open_stream, temporary};
 
 /// The timeout in hours is a part of the build.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -41,7 +43,7 @@ disruptor! {
 
 fn office(hours: u64, post: Arc<dyn Fn(&str) + Send + Sync>) -> Builder<Office<(), ()>> {
     let post = move |key: &str| post(key);
-    Office { place: Desk(hours, ()), post }.service().log(options()).outputs(options()).timeout(LONG)
+    Office { place: Desk(hours, ()), post }.service().small().timeout(LONG)
 }
 
 fn quiet_office(hours: u64) -> Builder<Office<(), ()>> {
@@ -50,9 +52,8 @@ fn quiet_office(hours: u64) -> Builder<Office<(), ()>> {
 
 #[test]
 fn a_build_that_would_schedule_logged_calls_for_other_times_is_refused() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let old = quiet_office(9).start(&scratch).expect("started");
-    old.call(&"order".into()).expect("a reply");
+    let (scratch, old) = quiet_office(9).fresh();
+    old.answer(&"order".into());
     let mut entries = old.log().expect("attached").consumer(Start::First);
     while entries.next_within(LONG).expect("readable").expect("an entry").kind() != Some("service.hashes") {}
     drop(entries);
@@ -62,16 +63,16 @@ fn a_build_that_would_schedule_logged_calls_for_other_times_is_refused() {
     assert!(difference.is_some_and(|it| it.reason.contains("for other times")));
     let refused = quiet_office(1).version(2).start(&scratch).expect_err("refused");
     assert!(matches!(&refused, Error::Failed(it) if it.kind == FailureKind::Diverged), "{refused}");
-    assert_eq!(quiet_office(9).version(2).start(&scratch).expect("started").status().timers, 1);
+    assert_eq!(quiet_office(9).version(2).started(&scratch).status().timers, 1);
 }
 
 #[test]
 fn a_call_that_was_answered_can_not_be_skipped() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let fixed = || bank_of(Build { is_fixed: true, ..Build::default() });
-    let new = fixed().start(&scratch).expect("started");
-    let answered = new.call(&Poison).expect("a reply").sequence;
-    new.call(&Add(0, 5)).expect("a reply");
+    let new = fixed().started(&scratch);
+    let answered = new.answer(&Poison).sequence;
+    new.answer(&Add(0, 5));
     outputs(&new);
     crash(new);
     // Without the position of the effect, only the outputs show that the call was handled.
@@ -85,15 +86,15 @@ fn a_call_that_was_answered_can_not_be_skipped() {
     drop(old);
     assert!(bank().skip(answered).replay(&scratch).verify().is_err());
     assert!(bank().skip(answered).start(&scratch).is_err());
-    assert_eq!(ledger(&fixed().start(&scratch).expect("started")).balances[&0], 4);
+    assert_eq!(ledger(&fixed().started(&scratch)).balances[&0], 4);
 }
 
 #[test]
 fn an_upgrade_fails_if_another_leader_has_replaced_its_entry() {
-    let [here, there] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
-    bank().start(&here).expect("started").call(&Nothing).expect("a reply");
-    bank().start(&there).expect("started").call_batch(&vec![Nothing; 50]).expect("replies");
-    let open = |directory: &Path, name: &str| options().open(directory.join(name)).expect("opened");
+    let [here, there] = [(); 2].map(|()| temporary());
+    bank().started(&here).answer(&Nothing);
+    bank().started(&there).answers(&vec![Nothing; 50]);
+
     let log = options().commit_after("standby").open(here.path().join("log")).expect("opened");
     let mut replication = log.named("standby", Start::First).expect("a consumer");
     while replication.next_sequence() < log.next_sequence() {
@@ -102,8 +103,8 @@ fn an_upgrade_fails_if_another_leader_has_replaced_its_entry() {
     replication.done().expect("confirmed");
     let bank = bank().version(2).detached();
     bank.lead();
-    bank.attach(log.clone(), open(here.path(), "outputs")).expect("attached");
-    bank.wait_until_recovered(LONG).expect("recovered");
+    bank.attach(log.clone(), open_stream(&here, "outputs")).expect("attached");
+    bank.recover();
 
     let upgraded = std::thread::scope(|scope| {
         let upgrade = scope.spawn(|| bank.upgrade(2));
@@ -115,7 +116,7 @@ fn an_upgrade_fails_if_another_leader_has_replaced_its_entry() {
             }
         }
         bank.detach();
-        bank.attach(open(there.path(), "log"), open(there.path(), "outputs")).expect("attached");
+        bank.attach(open_stream(&there, "log"), open_stream(&there, "outputs")).expect("attached");
         upgrade.join().expect("no panic")
     });
     assert!(matches!(upgraded, Err(Error::Rejected { .. })), "{upgraded:?}");
@@ -126,14 +127,12 @@ fn an_effect_has_the_same_key_when_it_is_repeated_and_another_in_a_new_history()
     let keys = Arc::new(Mutex::new(Vec::new()));
     let start = |directory: &Path| {
         let keys = Arc::clone(&keys);
-        office(0, Arc::new(move |key| keys.lock().expect("no panic").push(key.to_owned())))
-            .start(directory)
-            .expect("started")
+        office(0, Arc::new(move |key| lock(&keys).push(key.to_owned()))).started(directory)
     };
-    let wait_for = |count| until("the effect has run", || keys.lock().expect("no panic").len() == count);
-    let [scratch, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let wait_for = |count| until("the effect has run", || lock(&keys).len() == count);
+    let [scratch, other] = [(); 2].map(|()| temporary());
     let first = start(scratch.path());
-    first.call(&"pay".into()).expect("a reply");
+    first.answer(&"pay".into());
     wait_for(1);
     first.detach();
     fs::remove_dir_all(scratch.path().join("log/consumers/effect-post")).expect("removed");
@@ -141,27 +140,27 @@ fn an_effect_has_the_same_key_when_it_is_repeated_and_another_in_a_new_history()
     wait_for(2);
     start(other.path()).call(&"pay".into()).expect("a reply");
     wait_for(3);
-    let keys = keys.lock().expect("no panic");
+    let keys = lock(&keys);
     assert!(keys[0] == keys[1] && keys[0] != keys[2], "{keys:?}");
 }
 
 #[test]
 fn a_stop_leaves_a_stuck_effect_to_the_next_start() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let (release, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
     let (entered, entries) = mpsc::channel();
     let post = move |_: &str| {
         _ = entered.send(());
-        _ = released.lock().expect("no panic").recv();
+        _ = lock(&released).recv();
     };
     let stuck = office(0, Arc::new(post));
-    let first = stuck.timeout(Duration::MAX).start(&scratch).expect("started");
-    first.call_batch(&["pay".into(), "pay".into()]).expect("replies");
+    let first = stuck.timeout(Duration::MAX).started(&scratch);
+    first.answers(&["pay".into(), "pay".into()]);
     testkit::within("the stop", move || first.stop()).expect("no failure");
 
     let (posted, posts) = mpsc::channel();
-    let _next = office(0, Arc::new(move |_| _ = posted.send(()))).start(&scratch).expect("started");
+    let _next = office(0, Arc::new(move |_| _ = posted.send(()))).started(&scratch);
     posts.recv_timeout(LONG).expect("the effect runs again");
     drop(release);
     assert_eq!(entries.iter().count(), 1, "the abandoned thread doesn't go on with its batch");
@@ -197,14 +196,14 @@ fn the_previous_build_stops_at_a_call_with_a_field_that_it_would_ignore() {
         book(&pay) -> cents = |pay| pay.cents;
         < journal -> book >
     }
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let old = || Old {}.service().schemas().start(&scratch);
     old().expect("started").call(&Pay { cents: 100 }).expect("a reply");
     for is_refund in [false, true] {
-        let new = New {}.service().schemas().start(&scratch).expect("started");
+        let new = New {}.service().schemas().started(&scratch);
         // Another build begins with a snapshot. If that covered the call, nobody would read the call again.
         until("the new build has its snapshot", || new.status().snapshots == 1);
-        new.call(&NewPay { cents: 30, is_refund }).expect("a reply");
+        new.answer(&NewPay { cents: 30, is_refund });
         new.detach();
         let refusal = old().map(|service| service.detach()).err().map(|error| error.to_string());
         assert_eq!(refusal.is_some_and(|it| it.contains("would ignore `input.is_refund`")), is_refund);
@@ -213,11 +212,11 @@ fn the_previous_build_stops_at_a_call_with_a_field_that_it_would_ignore() {
 
 #[test]
 fn retention_by_age_erases_the_last_call_of_a_quiet_service_from_all_files() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = temporary();
     let keep = || options().keep(Retention::Age(Duration::from_secs(2)));
-    let start = || quiet_office(0).log(keep()).outputs(keep()).start(&scratch).expect("started");
+    let start = || quiet_office(0).log(keep()).outputs(keep()).started(&scratch);
     let (first, name) = (start(), "Anna Erased");
-    first.request().id("order-1").call(&name.into()).expect("a reply");
+    first.call_once("order-1", &name.into()).expect("a reply");
     assert!(testkit::has_text(scratch.path(), name));
     until("no file has the name", || {
         std::thread::sleep(Duration::from_millis(100));
@@ -226,7 +225,7 @@ fn retention_by_age_erases_the_last_call_of_a_quiet_service_from_all_files() {
     first.detach();
 
     let next = start();
-    next.call(&"Ben".into()).expect("a reply");
+    next.answer(&"Ben".into());
     let stream = next.outputs().expect("attached");
     until("the output follows the erased one", || stream.committed() == 2);
 }

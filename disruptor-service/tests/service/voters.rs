@@ -1,6 +1,5 @@
 //! A leader whose voters run other builds. The test stands in for the server and the replication.
 
-use std::path::Path;
 use std::time::Duration;
 
 use disruptor_engine::Consumer;
@@ -11,11 +10,12 @@ use testkit::{LONG, until};
 
 use crate::bank::options;
 use crate::builds::{broken, dearer, first, richer};
+use crate::support::{Prepare, open_stream, temporary};
 
 /// Returns what a voter with this build tells its leader.
 fn told<D: Declaration>(build: Builder<D>) -> Vec<u8> {
-    let scratch = tempfile::tempdir().expect("a directory");
-    build.start(&scratch).expect("started").unrecorded_build("n2").expect("it has no voters")
+    let scratch = temporary();
+    build.started(&scratch).unrecorded_build("n2").expect("it has no voters")
 }
 
 struct Leader<D: Declaration> {
@@ -28,13 +28,13 @@ struct Leader<D: Declaration> {
 }
 
 impl<D: Declaration> Leader<D> {
-    fn start(directory: &Path, build: Builder<D>) -> Self {
-        let log = options().commit_after("standby").open(directory.join("log")).expect("opened");
+    fn start(directory: &tempfile::TempDir, build: Builder<D>) -> Self {
+        let log = options().commit_after("standby").open(directory.path().join("log")).expect("opened");
         let replication = log.named("standby", Start::First).expect("a consumer");
         let service = build.timeout(LONG).detached();
         service.set_voters("n1", vec!["n1".into(), "n2".into()]);
         service.lead();
-        let outputs = options().open(directory.join("outputs")).expect("opened");
+        let outputs = open_stream(directory, "outputs");
         service.attach(log.clone(), outputs).expect("attached");
         Self { service, replication, calls: Vec::new(), log }
     }
@@ -54,8 +54,12 @@ impl<D: Declaration> Leader<D> {
         });
     }
 
-    fn learn(&mut self, build: &[u8]) {
+    fn commit_until_recovered(&mut self) {
         self.commit_until(|it| it.service.wait_until_recovered(Duration::ZERO).is_ok());
+    }
+
+    fn learn(&mut self, build: &[u8]) {
+        self.commit_until_recovered();
         let before = self.service.status().voters["n2"];
         self.commit_until(|it| {
             it.service.note_build("n2", build);
@@ -83,14 +87,14 @@ impl<D: Declaration> Leader<D> {
 fn a_leader_logs_only_what_an_absent_voter_reads() {
     use richer::Command::{Count, Pay};
 
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut leader = Leader::start(scratch.path(), first::till());
+    let scratch = temporary();
+    let mut leader = Leader::start(&scratch, first::till());
     leader.learn(&told(first::till()));
     assert_eq!(leader.call(&first::Command::Pay { cents: 1 }), Ok(1));
     leader.crash();
 
-    let mut leader = Leader::start(scratch.path(), richer::till().version(2));
-    leader.commit_until(|it| it.service.wait_until_recovered(Duration::ZERO).is_ok());
+    let mut leader = Leader::start(&scratch, richer::till().version(2));
+    leader.commit_until_recovered();
     assert!(
         leader
             .call(&Count)
@@ -113,8 +117,8 @@ fn a_leader_logs_only_what_an_absent_voter_reads() {
 
 #[test]
 fn while_builds_differ_a_reply_waits_for_the_commit_of_its_hash() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut leader = Leader::start(scratch.path(), first::till());
+    let scratch = temporary();
+    let mut leader = Leader::start(&scratch, first::till());
     leader.learn(&told(broken::till()));
     let pending = leader.service.send(&first::Command::Pay { cents: 1 }).expect("sent");
     leader.commit_until(|it| it.calls.len() == 1);
@@ -128,8 +132,8 @@ fn while_builds_differ_a_reply_waits_for_the_commit_of_its_hash() {
 /// Returns another server's copy of the log of a leader that has crashed, and the call that it has just
 /// answered.
 fn copy_after_answer() -> (tempfile::TempDir, i64) {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut leader = Leader::start(scratch.path(), first::till());
+    let scratch = temporary();
+    let mut leader = Leader::start(&scratch, first::till());
     leader.learn(&told(first::till()));
     let pending = leader.service.send(&first::Command::Pay { cents: 1 }).expect("sent");
     leader.commit_until(|_| pending.is_ready());
@@ -142,7 +146,7 @@ fn copy_after_answer() -> (tempfile::TempDir, i64) {
 #[test]
 fn a_build_that_the_last_leader_did_not_know_skips_nothing() {
     let (scratch, sequence) = copy_after_answer();
-    let next = Leader::start(scratch.path(), broken::till());
+    let next = Leader::start(&scratch, broken::till());
     let advice = next.service.wait_until_recovered(LONG).expect_err("it fails").to_string();
     assert!(advice.ends_with("which another build may have answered"), "{advice}");
     assert!(next.service.skip(sequence).expect_err("refused").to_string().contains("can't be skipped"));
@@ -151,7 +155,7 @@ fn a_build_that_the_last_leader_did_not_know_skips_nothing() {
 #[test]
 fn a_build_that_the_last_leader_did_not_know_changes_no_answer_unasked() {
     let (scratch, sequence) = copy_after_answer();
-    let mut next = Leader::start(scratch.path(), dearer::till());
+    let mut next = Leader::start(&scratch, dearer::till());
     next.service.wait_until_recovered(LONG).expect_err("it can't know");
     let failure = next.service.status().failure.expect("a failure");
     assert_eq!((failure.kind, failure.sequence), (FailureKind::Unverified, Some(sequence)));
@@ -159,23 +163,23 @@ fn a_build_that_the_last_leader_did_not_know_changes_no_answer_unasked() {
     let accepting = std::thread::spawn(move || service.accept_divergence(sequence));
     next.commit_until(|_| accepting.is_finished());
     accepting.join().expect("it returns").expect("accepted");
-    next.commit_until(|it| it.service.wait_until_recovered(Duration::ZERO).is_ok());
+    next.commit_until_recovered();
     assert_eq!(next.call(&dearer::Command::Pay { cents: 0 }), Ok(3));
     next.crash();
 }
 
 #[test]
 fn a_fix_takes_over_from_a_leader_that_has_failed() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut leader = Leader::start(scratch.path(), broken::till());
+    let scratch = temporary();
+    let mut leader = Leader::start(&scratch, broken::till());
     leader.learn(&told(broken::till()));
     let _unanswered = leader.service.send(&broken::Command::Pay { cents: 1 }).expect("sent");
     leader.commit_until(|it| it.service.status().failure.is_some());
     leader.crash();
     std::fs::remove_file(scratch.path().join("log/answered")).expect("removed");
 
-    let mut next = Leader::start(scratch.path(), first::till());
-    next.commit_until(|it| it.service.wait_until_recovered(Duration::ZERO).is_ok());
+    let mut next = Leader::start(&scratch, first::till());
+    next.commit_until_recovered();
     assert_eq!(next.call(&first::Command::Pay { cents: 1 }), Ok(2));
     next.crash();
 }
