@@ -267,7 +267,9 @@ fn differing_outputs(entries: &BTreeMap<Sequence, Unverified>, stream: &Path) ->
         let stored = recorded.get(&sequence).map(Vec::as_slice).unwrap_or_default();
         // A crash may have cut the output stream off in the middle of the last entry's outputs. So for
         // `last_recorded`, a prefix is enough.
-        if if sequence != last_recorded { replayed.starts_with(stored) } else { replayed != stored } {
+        let is_same =
+            if sequence == last_recorded { replayed.starts_with(stored) } else { replayed == stored };
+        if !is_same {
             return Some(Failure::new(FailureKind::Diverged, "the outputs differ").at(sequence));
         }
     }

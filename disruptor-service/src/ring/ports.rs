@@ -133,6 +133,7 @@ pub(crate) struct Ports {
     pub(crate) has_side_run: Flag,
     /// Set if the run has several processes.
     pub(crate) peers: OnceLock<Arc<dyn Peers>>,
+    /// Leads to the thread that assembles snapshots. `new` always sets it.
     parts: Option<Sender<Part>>,
     /// The hash records whose slots haven't reached the collector yet.
     pub(crate) hash_records: Mutex<VecDeque<QueuedRecord>>,

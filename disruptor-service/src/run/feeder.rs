@@ -47,6 +47,12 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Until the service has replied once, its replies might be large.
 const UNKNOWN_REPLY_BYTES: usize = 256 << 10;
 
+enum SnapshotCause {
+    /// An `Entry::Snapshot`.
+    LogEntry,
+    Unlogged,
+}
+
 /// The feeder of one run. It has no handle that keeps the log open, because a handler that never returns
 /// would keep its thread, and so that handle.
 pub(super) struct Feeder<D: Declaration> {
@@ -454,7 +460,7 @@ impl<D: Declaration> Feeder<D> {
         cursor.next = cursor.next.max(passed_end);
         let mut header = self.sequencer.marker();
         if requests.unlogged_snapshot {
-            self.begin_snapshot(&mut header, false);
+            self.begin_snapshot(&mut header, SnapshotCause::Unlogged);
         }
         if let Some(due) = requests.due_calls {
             header.timer = due;
@@ -750,17 +756,18 @@ impl<D: Declaration> Feeder<D> {
             // A leader that replays its log ignores the old requests in it. A standby doesn't ignore them.
             return;
         }
-        self.begin_snapshot(header, true);
+        self.begin_snapshot(header, SnapshotCause::LogEntry);
     }
 
     /// Starts a snapshot after the entry that was read last, unless the previous snapshot is still in
     /// progress.
-    fn begin_snapshot(&self, header: &mut Header, is_logged: bool) {
+    fn begin_snapshot(&self, header: &mut Header, cause: SnapshotCause) {
         let ports = &self.handle.ports;
         if ports.is_snapshotting.set(true) {
             return;
         }
 
+        let is_logged = matches!(cause, SnapshotCause::LogEntry);
         // An unlogged snapshot always clones, because the service accepts no calls at that time anyway.
         let uses_replay = is_logged && self.prefers_replay_to_clone();
         ports.is_snapshot_by_replay.set(uses_replay);

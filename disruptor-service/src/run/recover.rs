@@ -87,6 +87,7 @@ pub(super) fn start<D: Declaration>(
     outputs_hold.yield_to_retention();
     let holds = Holds { log: store.hold(), outputs: outputs_hold.clone() };
     let (recovery, loaded) = Recovery::plan(shared, streams, decisions)?;
+    // Below `accepted_below`, an operator has accepted a divergence, so the outputs there may differ.
     let tail = outputs::read_tail(outputs, recovery.cursor.next.max(recovery.decisions.accepted_below))?;
     recovery.report(loaded.status);
 
@@ -113,6 +114,7 @@ pub(super) fn start<D: Declaration>(
     };
     if !handle.ports.workers.is_empty() {
         let ports = Arc::clone(&handle.ports);
+        // Nobody joins this thread, because a query may never return.
         spawn::<D>("queries", &handle.ports, move || ports.serve_queries());
     }
 
@@ -144,7 +146,7 @@ struct Loaded<R> {
 }
 
 impl<R> Loaded<R> {
-    /// Takes a snapshot apart. `bytes` is its stored size.
+    /// Takes a snapshot apart. `stored_bytes` is `None` for the empty one, which was never stored.
     fn of<D: Declaration<Reply = R>>(
         snapshot: Snapshot,
         stored_bytes: Option<usize>,

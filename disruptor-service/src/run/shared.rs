@@ -238,6 +238,7 @@ impl<D: Declaration> Shared<D> {
         status.handlers = handler_statuses::<D>(ports, &status.handlers);
         let stalls = lock(&run.stalls);
         let effects = ports.effects.iter().zip(&*stalls).map(|(port, stall)| {
+            // A recorded stall is out of date once the effect has moved.
             let stalled = stall
                 .filter(|stall| stall.next == port.position())
                 .map_or_default(|stall| stall.since.elapsed());

@@ -197,6 +197,7 @@ impl<D: Declaration> SnapshotWriter<D> {
                 Ok(Part::Effect { effect, has_unfinished_batch }) => {
                     unfinished_effect = unfinished_effect.or(has_unfinished_batch.then_some(effect))
                 }
+                // No stage sends these, so in the middle of a snapshot they mean that the run has ended.
                 Ok(Part::Begin { .. } | Part::StopThread) | Err(_) => return Err(Unsaved::RunEnded),
             }
         }

@@ -197,8 +197,7 @@ impl Snapshot {
         }
     }
 
-    /// Decodes only the first fields of a snapshot. `Head::rest` holds the
-    /// remaining bytes.
+    /// Decodes only the first fields of a snapshot. `Head::rest` holds the remaining bytes.
     pub(crate) fn decode_head(bytes: &[u8]) -> Result<Head<'_>, Failure> {
         let read = || {
             let mut fields = Fields(bytes);

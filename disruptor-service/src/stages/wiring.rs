@@ -231,6 +231,7 @@ impl<D: Declaration> Wiring<D> {
             }
             stateful.restore(&bytes)?;
         }
+        // A call that this build can't decode would otherwise stop the service later, when it is due.
         let mut checker = codec::InputChecker::<D>::new();
         for (timer, input) in stateful.context.timers.calls() {
             checker.check(input).map_err(|reason| format!("in its scheduled call {}, {reason}", timer.id))?;

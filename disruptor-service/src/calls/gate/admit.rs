@@ -318,7 +318,8 @@ impl<R> Gate<R> {
         let receipt = match opening {
             None => inner.replace_connection(request.client, mailbox)?,
 
-            // A newer connection or the end of the run has closed the mailbox.
+            // A newer connection of this client has closed the mailbox, and may have opened the session
+            // already. The error makes the caller connect again.
             Some(_) if mailbox.is_closed() => return Err(CallError::Recovering),
             Some(Opening { entry, arrived }) => {
                 inner.check_may_publish(1, Some(arrived), self.processed())?;

@@ -66,6 +66,7 @@ impl<D: Declaration> InputChecker<D> {
         if always_reads_back::<D::Input>() {
             return buffer.encode(input).map_err(refuse);
         }
+        // After a successful check, `encode` leaves its type's name here.
         LAST_CHECKED_TYPE.set("");
         let encoded = catch_panic(|| with_read_back(|| buffer.encode(input)));
         let bytes =
