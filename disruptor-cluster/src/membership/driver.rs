@@ -53,55 +53,35 @@ pub(super) struct Inner {
 impl Inner {
     /// Raises `revision` and returns true if the members or their pipelines have changed since the last call.
     fn observe_members(&mut self) -> bool {
-        let mut changed = self.observe_pipelines();
-        let now = SystemTime::now();
-        changed |= self.observe_leaving(now);
-        changed |= self.observe_others(now);
-        if changed {
-            self.revision += 1;
-        }
-        changed
-    }
-
-    /// Returns whether a list of pipelines has changed since the last call: this node's own list, or its copy
-    /// of another node's list.
-    fn observe_pipelines(&mut self) -> bool {
         let before = (self.seen_own_change, self.seen_copies_revision);
-        self.seen_own_change = self.node.own_list().last_change();
-        self.seen_copies_revision = self.node.copies().revision();
-        before != (self.seen_own_change, self.seen_copies_revision)
-    }
-
-    /// Notes whether this node has left, and returns whether that has changed.
-    fn observe_leaving(&mut self, now: SystemTime) -> bool {
-        if self.had_left == self.node.has_left() {
-            return false;
+        self.seen_own_change = self.node.own_list.last_change;
+        self.seen_copies_revision = self.node.copies.revision;
+        let mut changed = before != (self.seen_own_change, self.seen_copies_revision);
+        let now = SystemTime::now();
+        if self.had_left != self.node.has_left() {
+            self.had_left = self.node.has_left();
+            self.own_state_since = now;
+            changed = true;
         }
-        self.had_left = self.node.has_left();
-        self.own_state_since = now;
-        true
-    }
 
-    /// Brings `seen` up to date with the other nodes, and returns whether that has changed it.
-    fn observe_others(&mut self, now: SystemTime) -> bool {
-        let mut changed = false;
         let mut count = 0;
         for (node, state) in self.node.others() {
             count += 1;
             let seen = self.seen.get(&node.name_hash);
-            let is_unchanged = seen.is_some_and(|seen| seen.session == node.session && seen.state == state);
-            if !is_unchanged {
+            if !seen.is_some_and(|seen| seen.session == node.session && seen.state == state) {
                 self.seen.insert(node.name_hash, Seen { session: node.session, state, since: now });
                 changed = true;
             }
         }
         // `seen` now has every current node. Any further entries are for nodes that the protocol has
         // forgotten.
-        let has_forgotten_nodes = count < self.seen.len();
-        if has_forgotten_nodes {
+        if count < self.seen.len() {
             let current_hashes: Vec<u64> = self.node.others().map(|(node, _)| node.name_hash).collect();
             self.seen.retain(|name_hash, _| current_hashes.contains(name_hash));
             changed = true;
+        }
+        if changed {
+            self.revision += 1;
         }
         changed
     }
@@ -110,27 +90,27 @@ impl Inner {
         let mut list = Vec::with_capacity(self.seen.len() + 1);
         let own = self.node.identity();
         let state = if self.node.has_left() { State::Left } else { State::Alive };
-        let own_list = self.node.own_list();
+        let own_list = &self.node.own_list;
         list.push(Member {
             name: own.name.to_string(),
             address: own.address,
             state,
             since: self.own_state_since,
-            http: own_list.about().http.clone(),
-            version: own_list.about().version.clone(),
-            pipelines: Arc::clone(own_list.pipelines()),
+            http: own_list.about.http.clone(),
+            version: own_list.about.version.clone(),
+            pipelines: Arc::clone(&own_list.pipelines),
         });
         for (node, state) in self.node.others() {
             // The copy is missing or empty until it is fetched.
-            let copy = self.node.copies().get(node.session);
+            let copy = self.node.copies.get(node.session);
             list.push(Member {
                 name: node.name.to_string(),
                 address: node.address,
                 state,
                 since: self.seen.get(&node.name_hash).map_or_else(SystemTime::now, |seen| seen.since),
-                http: copy.and_then(|copy| copy.about().http.clone()),
-                version: copy.map(|copy| copy.about().version.clone()).unwrap_or_default(),
-                pipelines: copy.map(|copy| Arc::clone(copy.pipelines())).unwrap_or_default(),
+                http: copy.and_then(|copy| copy.about.http.clone()),
+                version: copy.map(|copy| copy.about.version.clone()).unwrap_or_default(),
+                pipelines: copy.map(|copy| Arc::clone(&copy.pipelines)).unwrap_or_default(),
             });
         }
         list.sort_unstable_by(|one, other| one.name.cmp(&other.name));
@@ -229,7 +209,17 @@ impl Shared {
         let mut buffer = [0; 2_048];
         while let Some(until_next_timer) = self.run_timers() {
             // Wait at least 1 ms, because a socket rejects a read timeout of zero.
-            self.receive(&mut buffer, until_next_timer.clamp(Duration::from_millis(1), MAX_SLEEP));
+            let limit = until_next_timer.clamp(Duration::from_millis(1), MAX_SLEEP);
+            let received =
+                self.socket.set_read_timeout(Some(limit)).and_then(|()| self.socket.recv_from(&mut buffer));
+            match received {
+                Ok((length, source)) => self.handle_datagram(&buffer[..length], source),
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+                }
+                // Some operating systems report here that an earlier packet was undeliverable. Ignore the
+                // error, but pause, so that a lasting one causes no busy loop.
+                Err(_) => std::thread::sleep(Duration::from_millis(1)),
+            }
         }
     }
 
@@ -239,17 +229,6 @@ impl Shared {
             inner.node.run_timers(now);
             if inner.stopped { None } else { Some(inner.node.next_deadline().saturating_sub(now)) }
         })
-    }
-
-    fn receive(&self, buffer: &mut [u8], limit: Duration) {
-        let received = self.socket.set_read_timeout(Some(limit)).and_then(|()| self.socket.recv_from(buffer));
-        match received {
-            Ok((length, source)) => self.handle_datagram(&buffer[..length], source),
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {}
-            // Some operating systems report here that an earlier packet was undeliverable. Ignore the error,
-            // but pause, so that a lasting one causes no busy loop.
-            Err(_) => std::thread::sleep(Duration::from_millis(1)),
-        }
     }
 
     fn handle_datagram(&self, datagram: &[u8], source: SocketAddr) {
@@ -277,7 +256,15 @@ pub(super) fn resolve(seed: &str) -> Result<Vec<SocketAddr>, Error> {
 pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: Duration) {
     let mut addresses = Vec::new();
     loop {
-        let (found, seed_error) = resolve_all(seeds);
+        let mut found = Vec::new();
+        let mut seed_error = None;
+        for seed in seeds {
+            match resolve(seed) {
+                Ok(resolved) => found.extend(resolved),
+                Err(error) => seed_error = Some(error),
+            }
+        }
+
         // If nothing is found, the name server may be down, so keep the addresses that were found before.
         if !found.is_empty() {
             addresses = found;
@@ -286,39 +273,12 @@ pub(super) fn keep_resolving(shared: &Weak<Shared>, seeds: &[String], interval: 
         let Some(shared) = shared.upgrade() else { return };
         let mut inner = shared.lock();
         inner.node.set_seeds(addresses.clone(), seed_error);
-        inner = wait_for_next_lookup(&shared, inner, interval);
+        let begin = Instant::now();
+        while !inner.stopped && (begin.elapsed() < interval || !inner.node.is_searching()) {
+            inner = shared.wait_for_change(inner, interval);
+        }
         if inner.stopped {
             return;
         }
-    }
-}
-
-fn resolve_all(seeds: &[String]) -> (Vec<SocketAddr>, Option<Error>) {
-    let mut found = Vec::new();
-    let mut seed_error = None;
-    for seed in seeds {
-        match resolve(seed) {
-            Ok(resolved) => found.extend(resolved),
-            Err(error) => seed_error = Some(error),
-        }
-    }
-    (found, seed_error)
-}
-
-fn wait_for_next_lookup<'a>(
-    shared: &Shared,
-    mut inner: MutexGuard<'a, Inner>,
-    interval: Duration,
-) -> MutexGuard<'a, Inner> {
-    let begin = Instant::now();
-    loop {
-        if inner.stopped {
-            return inner;
-        }
-        let is_lookup_due = begin.elapsed() >= interval && inner.node.is_searching();
-        if is_lookup_due {
-            return inner;
-        }
-        inner = shared.wait_for_change(inner, interval);
     }
 }

@@ -41,7 +41,8 @@ impl Membership {
         };
         // Other nodes may still know this node's identity from before a restart. They prefer the higher
         // `generation`, so take it from the clock.
-        let generation = unix_millis();
+        let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let generation = u64::try_from(elapsed.as_millis()).unwrap_or(0);
         let rng =
             SmallRng::try_from_rng(&mut SysRng).map_err(|error| cannot_listen(io::Error::other(error)))?;
         let seal = Seal::new(&settings.secrets);
@@ -51,7 +52,18 @@ impl Membership {
         let node = Node::new(settings, address, generation, rng);
         let shared = Arc::new(Shared::new(socket, node, seal));
 
-        let thread = spawn_threads(&shared, seeds, lookup_interval).map_err(cannot_listen)?;
+        if !seeds.is_empty() {
+            // Nobody joins this thread, and it gets only a weak reference, so that a slow DNS lookup doesn't
+            // delay the node's shutdown.
+            let shared = Arc::downgrade(&shared);
+            let resolve = move || driver::keep_resolving(&shared, &seeds, lookup_interval);
+            thread::Builder::new().name("seeds".to_owned()).spawn(resolve).map_err(cannot_listen)?;
+        }
+        let gossip = Arc::clone(&shared);
+        let thread = thread::Builder::new()
+            .name("gossip".to_owned())
+            .spawn(move || gossip.run())
+            .map_err(cannot_listen)?;
         let exposed_address = [bind, address].into_iter().find(|address| !address.ip().is_loopback());
         Ok(Self { shared, address, exposed_address, thread: Some(thread) })
     }
@@ -85,7 +97,7 @@ impl Membership {
     /// Returns the reason why this node hasn't been able to join its seeds' cluster so far.
     pub fn problem(&self) -> Option<Error> {
         let inner = self.shared.lock();
-        if inner.node.is_searching() { inner.node.join_problem().cloned() } else { None }
+        if inner.node.is_searching() { inner.node.join_problem.clone() } else { None }
     }
 
     /// Joins the cluster through `seed`, given as `host:port`, and copies its list of nodes. A node that has
@@ -93,7 +105,11 @@ impl Membership {
     pub fn join(&self, seed: &str, timeout: Duration) -> Result<(), Error> {
         let begin = Instant::now();
         let addresses = driver::resolve(seed)?;
-        self.check_secret_or_loopback(&addresses)?;
+        let has_secret = self.shared.lock().seal.encrypts();
+        if !has_secret && let Some(&address) = addresses.iter().find(|address| !address.ip().is_loopback()) {
+            return Err(Error::Unprotected { address });
+        }
+
         let mut attempts: Vec<u64> = self.shared.update_and_send(|inner, _| {
             addresses.iter().map(|address| inner.node.start_attempt_without_deadline(*address)).collect()
         });
@@ -120,23 +136,15 @@ impl Membership {
         self.shared.update_and_send(|inner, _| inner.node.introduce(addresses));
     }
 
-    fn check_secret_or_loopback(&self, addresses: &[SocketAddr]) -> Result<(), Error> {
-        let has_secret = self.shared.lock().seal.encrypts();
-        if !has_secret && let Some(&address) = addresses.iter().find(|address| !address.ip().is_loopback()) {
-            return Err(Error::Unprotected { address });
-        }
-        Ok(())
-    }
-
     /// Announces that this node runs a pipeline, or updates that announcement. Changes are batched into the
     /// next round of gossip.
     pub fn register(&self, pipeline: Pipeline) -> Result<(), Error> {
-        self.shared.update_and_send(|inner, _| inner.node.own_list_mut().set(pipeline).map(drop))
+        self.shared.update_and_send(|inner, _| inner.node.own_list.set(pipeline).map(drop))
     }
 
     /// Tells the other nodes that this one no longer runs a pipeline.
     pub fn unregister(&self, name: &str) {
-        self.shared.update_and_send(|inner, _| inner.node.own_list_mut().remove(name));
+        self.shared.update_and_send(|inner, _| inner.node.own_list.remove(name));
     }
 
     /// Replaces the secrets. The first secret is used for encryption from now on. All secrets are accepted
@@ -171,29 +179,6 @@ impl Membership {
     pub fn leave(&self) {
         self.shared.update_and_send(|inner, _| inner.node.leave());
     }
-}
-
-/// Returns the milliseconds since 1970, or 0 if the clock is out of range.
-fn unix_millis() -> u64 {
-    let elapsed = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(elapsed.as_millis()).unwrap_or(0)
-}
-
-/// Returns the thread that gossips.
-fn spawn_threads(
-    shared: &Arc<Shared>,
-    seeds: Vec<String>,
-    lookup_interval: Duration,
-) -> io::Result<JoinHandle<()>> {
-    if !seeds.is_empty() {
-        // Nobody joins this thread, and it gets only a weak reference, so that a slow DNS lookup doesn't
-        // delay the node's shutdown.
-        let shared = Arc::downgrade(shared);
-        let resolve = move || driver::keep_resolving(&shared, &seeds, lookup_interval);
-        thread::Builder::new().name("seeds".to_owned()).spawn(resolve)?;
-    }
-    let shared = Arc::clone(shared);
-    thread::Builder::new().name("gossip".to_owned()).spawn(move || shared.run())
 }
 
 /// Returns the result of a join, or `None` while it is undecided. A join succeeds as soon as one attempt

@@ -18,28 +18,6 @@ struct Window {
     seen: u128,
 }
 
-impl Window {
-    /// Makes a higher counter the newest one, and forgets the packets that then fall out of the window.
-    fn advance_to(&mut self, counter: u64) {
-        let steps = counter - self.newest;
-        self.seen = if steps < WINDOW_PACKETS { self.seen << steps } else { 0 };
-        self.newest = counter;
-    }
-
-    /// Marks a counter of at most `newest` as received. Returns false if it was already marked, or is too old
-    /// to tell.
-    fn mark_received(&mut self, counter: u64) -> bool {
-        let age = self.newest - counter;
-        if age >= WINDOW_PACKETS {
-            return false;
-        }
-        let bit = 1_u128 << age;
-        let is_new = self.seen & bit == 0;
-        self.seen |= bit;
-        is_new
-    }
-}
-
 /// The window of each sender, during this node's current session.
 #[derive(Default)]
 pub(super) struct Windows(HashMap<u64, Window>);
@@ -50,9 +28,18 @@ impl Windows {
     pub(super) fn mark_received(&mut self, session: u64, counter: u64) -> bool {
         let window = self.0.entry(session).or_insert(Window { newest: counter, seen: 0 });
         if counter > window.newest {
-            window.advance_to(counter);
+            let steps = counter - window.newest;
+            window.seen = if steps < WINDOW_PACKETS { window.seen << steps } else { 0 };
+            window.newest = counter;
         }
-        window.mark_received(counter)
+        let age = window.newest - counter;
+        if age >= WINDOW_PACKETS {
+            return false;
+        }
+        let bit = 1_u128 << age;
+        let is_new = window.seen & bit == 0;
+        window.seen |= bit;
+        is_new
     }
 
     /// Whether there are too many senders to track.

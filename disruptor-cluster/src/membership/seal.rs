@@ -35,19 +35,19 @@ impl Secret {
         if secret.len() < 16 {
             return Err(Error::Secret { length: secret.len() });
         }
-        let mut key = [0; 32];
-        Hkdf::<Sha256>::new(None, secret)
-            .expand(b"disruptor-cluster gossip", &mut key)
-            .expect("32 bytes are a valid length");
-        Ok(Self(key))
+        Ok(Self(derive_key(secret, b"disruptor-cluster gossip")))
     }
 
     /// Derives a key for another purpose than gossip.
     pub(crate) fn derive(&self, purpose: &[u8]) -> [u8; 32] {
-        let mut key = [0; 32];
-        Hkdf::<Sha256>::new(None, &self.0).expand(purpose, &mut key).expect("32 bytes are a valid length");
-        key
+        derive_key(&self.0, purpose)
     }
+}
+
+fn derive_key(secret: &[u8], purpose: &[u8]) -> [u8; 32] {
+    let mut key = [0; 32];
+    Hkdf::<Sha256>::new(None, secret).expand(purpose, &mut key).expect("32 bytes are a valid length");
+    key
 }
 
 /// A node's keys. The first one encrypts. Without keys, packets are sent in plain text.

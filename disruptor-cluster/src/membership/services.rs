@@ -31,14 +31,14 @@ pub(super) struct About {
 
 /// This node's own list of pipelines.
 pub(super) struct OwnList {
-    about: About,
-    pipelines: Arc<BTreeMap<String, Pipeline>>,
+    pub(super) about: About,
+    pub(super) pipelines: Arc<BTreeMap<String, Pipeline>>,
     /// Maps the number of each pipeline's last change to its name.
     name_by_change: BTreeMap<u64, String>,
     /// The same in the other direction.
     change_by_name: HashMap<String, u64>,
     /// The number of the last change.
-    last_change: u64,
+    pub(super) last_change: u64,
     /// The change number of the last removal. The list has no tombstones, so a node with an older copy must
     /// fetch the whole list again.
     last_removal: u64,
@@ -81,18 +81,6 @@ impl OwnList {
         }
     }
 
-    pub(super) fn about(&self) -> &About {
-        &self.about
-    }
-
-    pub(super) fn pipelines(&self) -> &Arc<BTreeMap<String, Pipeline>> {
-        &self.pipelines
-    }
-
-    pub(super) fn last_change(&self) -> u64 {
-        self.last_change
-    }
-
     /// Adds a pipeline or changes it. Returns whether that changes the list.
     pub(super) fn set(&mut self, pipeline: Pipeline) -> Result<bool, Error> {
         let name = pipeline.name.clone();
@@ -106,17 +94,13 @@ impl OwnList {
         if known.is_none() && self.pipelines.len() == MAX_PIPELINES {
             return Err(Error::TooMany { name, limit: MAX_PIPELINES });
         }
-        self.assign_next_change_number(&name);
-        Arc::make_mut(&mut self.pipelines).insert(name, pipeline);
-        Ok(true)
-    }
-
-    fn assign_next_change_number(&mut self, name: &str) {
         self.last_change += 1;
-        if let Some(previous) = self.change_by_name.insert(name.to_owned(), self.last_change) {
+        if let Some(previous) = self.change_by_name.insert(name.clone(), self.last_change) {
             self.name_by_change.remove(&previous);
         }
-        self.name_by_change.insert(self.last_change, name.to_owned());
+        self.name_by_change.insert(self.last_change, name.clone());
+        Arc::make_mut(&mut self.pipelines).insert(name, pipeline);
+        Ok(true)
     }
 
     /// Removes a pipeline. Returns whether it was there.
@@ -176,29 +160,17 @@ pub(super) enum Applied {
 /// The copy of another node's list.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ListCopy {
-    about: Arc<About>,
-    pipelines: Arc<BTreeMap<String, Pipeline>>,
+    pub(super) about: Arc<About>,
+    pub(super) pipelines: Arc<BTreeMap<String, Pipeline>>,
     /// A list that is only partly received. The previous list stays visible until the new list is complete.
     partial_list: Option<BTreeMap<String, Pipeline>>,
     /// The last change that the copy has.
-    copied_until: u64,
+    pub(super) copied_until: u64,
     /// The change number of the list's last removal, as of the last part that was applied.
     last_removal: u64,
 }
 
 impl ListCopy {
-    pub(super) fn about(&self) -> &About {
-        &self.about
-    }
-
-    pub(super) fn pipelines(&self) -> &Arc<BTreeMap<String, Pipeline>> {
-        &self.pipelines
-    }
-
-    pub(super) fn copied_until(&self) -> u64 {
-        self.copied_until
-    }
-
     pub(super) fn next_ask(&self) -> Ask {
         Ask { copied_until: self.copied_until, last_removal: self.last_removal }
     }
@@ -206,10 +178,11 @@ impl ListCopy {
     /// Ignores a part that neither starts the copy over nor begins where the copy ends.
     pub(super) fn apply(&mut self, mut content: &[u8]) -> Result<Applied, Refused> {
         let part: Part = take(&mut content)?;
-        if self.starts_over_with(&part) {
+        let has_missed_removal = part.last_removal != self.last_removal;
+        if part.since == 0 && (self.copied_until == 0 || has_missed_removal) {
             // Collect the new list separately. The old one stays visible until the new one is complete.
             self.partial_list = Some(BTreeMap::new());
-        } else if !self.continues_with(&part) {
+        } else if part.since != self.copied_until || has_missed_removal {
             return Ok(Applied::Ignored);
         }
         if let Some(about) = part.about {
@@ -222,24 +195,13 @@ impl ListCopy {
         list.extend(part.pipelines.into_iter().map(|pipeline| (pipeline.name.clone(), pipeline)));
         self.copied_until = part.until;
         self.last_removal = part.last_removal;
-        let lacks_later_parts = part.until < part.last_change;
-        if lacks_later_parts {
+        if part.until < part.last_change {
             return Ok(Applied::Partial);
         }
         if let Some(complete) = self.partial_list.take() {
             self.pipelines = Arc::new(complete);
         }
         Ok(Applied::Complete)
-    }
-
-    /// Whether the part begins the whole list, and the copy needs that: it is empty, or has missed a removal.
-    fn starts_over_with(&self, part: &Part) -> bool {
-        part.since == 0 && (self.copied_until == 0 || part.last_removal != self.last_removal)
-    }
-
-    /// Whether the part begins where the copy ends, with no removal in between.
-    fn continues_with(&self, part: &Part) -> bool {
-        part.since == self.copied_until && part.last_removal == self.last_removal
     }
 }
 
@@ -265,8 +227,8 @@ mod tests {
             let applied = copied.apply(&part).unwrap();
             assert_ne!(applied, Applied::Ignored, "it continues the copy");
             if applied == Applied::Complete {
-                assert_eq!(copied.pipelines(), list.pipelines());
-                assert_eq!(copied.about(), list.about());
+                assert_eq!(copied.pipelines, list.pipelines);
+                assert_eq!(*copied.about, list.about);
                 return parts;
             }
         }
@@ -292,7 +254,7 @@ mod tests {
         assert_eq!(part, [0, 0, 2, 2, 1, 1, 1, b'h', 1, b'v', 1, 1, b'p', 1, 3, 172, 2]);
         for length in 0..part.len() {
             assert_eq!(copied.apply(&part[..length]), Err(Refused::Malformed));
-            assert_eq!((copied.copied_until(), copied.about()), (0, &About::default()));
+            assert_eq!((copied.copied_until, &*copied.about), (0, &About::default()));
         }
     }
 
@@ -316,10 +278,10 @@ mod tests {
         assert!(list.remove("pipeline-7"));
         assert!(!list.remove("pipeline-7"));
         assert_eq!(copied.apply(&list.encode_part(copied.next_ask(), 1_000)).unwrap(), Applied::Partial);
-        assert_eq!(copied.pipelines().len(), 100);
+        assert_eq!(copied.pipelines.len(), 100);
         assert!(list.remove("pipeline-8"));
         copy(&list, &mut copied);
-        assert_eq!(copied.pipelines().len(), 98);
+        assert_eq!(copied.pipelines.len(), 98);
     }
 
     #[test]
@@ -333,7 +295,7 @@ mod tests {
         let change = list.encode_part(copied.next_ask(), 1_000);
         assert_eq!(copied.apply(&change).unwrap(), Applied::Complete);
         assert_eq!(copied.apply(&change).unwrap(), Applied::Ignored);
-        assert_eq!(copied.pipelines(), list.pipelines());
+        assert_eq!(copied.pipelines, list.pipelines);
     }
 
     #[test]

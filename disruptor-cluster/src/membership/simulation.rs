@@ -112,9 +112,7 @@ impl Network {
         self.nodes[number] = self.new_node(number, settings);
         // The new process's clock starts at zero.
         self.clock_lag[number] = self.now;
-        self.dead[number] = false;
-        self.timers_due_at[number] = NEVER;
-        self.schedule_timers(number);
+        self.wake(number, Duration::ZERO);
     }
 
     /// Resumes a process that was suspended for some time.
@@ -132,15 +130,20 @@ impl Network {
             self.nodes[number].set_seeds(vec![address(0)], None);
             self.run_for(Duration::from_millis(50));
         }
-        self.run_until("nodes miss others", |network| network.see_only_each_other(0..count));
+        self.run_until_only(0..count);
     }
 
-    /// Adds nodes that all know each other from the start, without simulating how they join.
-    fn add_members(&mut self, count: usize) {
+    fn run_until_only(&mut self, numbers: Range<usize>) -> Duration {
+        self.run_until("the nodes see other members", |network| network.see_only_each_other(numbers.clone()))
+    }
+
+    /// Returns nodes that all know each other from the start, without simulating how they join.
+    fn with_members(seed: u64, count: usize) -> Self {
+        let mut network = Self::new(seed);
         for number in 0..count {
-            self.add(settings(number));
+            network.add(settings(number));
         }
-        let members: Vec<Identity> = self.nodes.iter().map(|node| node.identity().clone()).collect();
+        let members: Vec<Identity> = network.nodes.iter().map(|node| node.identity().clone()).collect();
         // Each node needs a copy of every other node's list of pipelines. All lists are empty, so build one
         // `copy` for all nodes, from an empty list's reply to a request for the `whole_list`.
         let about = About { http: None, version: "1.0".into() };
@@ -148,12 +151,13 @@ impl Network {
         let whole_list = Ask { copied_until: 0, last_removal: 0 };
         let max_bytes = 1_000;
         copy.apply(&OwnList::new(about).encode_part(whole_list, max_bytes)).unwrap();
-        for node in &mut self.nodes {
+        for node in &mut network.nodes {
             // Each node's timers count from a random time, so that the nodes don't probe in lockstep.
-            let timers_start = Duration::from_secs(1).mul_f64(self.rng.random());
+            let timers_start = Duration::from_secs(1).mul_f64(network.rng.random());
             node.preset(members.iter(), &copy, timers_start);
         }
-        (0..count).for_each(|number| self.schedule_timers(number));
+        (0..count).for_each(|number| network.schedule_timers(number));
+        network
     }
 
     fn schedule(&mut self, at: Duration, event: Event) {
@@ -206,8 +210,7 @@ impl Network {
 
     fn run_timers(&mut self, number: usize) {
         // Rescheduling doesn't cancel the old event, so that event still arrives here.
-        let is_rescheduled = self.timers_due_at[number] != self.now;
-        if is_rescheduled {
+        if self.timers_due_at[number] != self.now {
             return;
         }
         self.timers_due_at[number] = NEVER;
@@ -303,8 +306,7 @@ fn cost_of_death(network: &mut Network, victim: usize) -> Cost {
 fn a_thousand_nodes_know_a_dead_one_within_the_stated_intervals_and_packets() {
     let seeds = std::env::var("SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for seed in testkit::seeds(0..seeds) {
-        let mut network = Network::new(seed);
-        network.add_members(1_000);
+        let mut network = Network::with_members(seed, 1_000);
         network.run_for(Duration::from_secs(2));
         // Packets for each node and probe interval: 1,000 nodes have run for two intervals.
         let idle = network.packets_sent.iter().sum::<u64>() as f64 / 2_000.0;
@@ -327,10 +329,10 @@ fn nodes_with_one_seed_find_all_others_even_if_the_seed_starts_last() {
     }
     network.dead[0] = true;
     network.run_for(Duration::from_secs(10));
-    assert!(matches!(network.nodes[1].join_problem(), Some(Error::NoAnswer { .. })));
+    assert!(matches!(network.nodes[1].join_problem, Some(Error::NoAnswer { .. })));
     network.wake(0, Duration::from_secs(10));
-    network.run_until("nodes miss others", |network| network.see_only_each_other(0..40));
-    assert!(network.nodes[1].join_problem().is_none());
+    network.run_until_only(0..40);
+    assert!(network.nodes[1].join_problem.is_none());
 }
 
 #[test]
@@ -344,14 +346,13 @@ fn small_packets_carry_long_names_and_many_pipelines() {
     network.join_all(20, small);
     for number in 0..100 {
         let name = format!("{number:x>200}");
-        network.nodes[3].own_list_mut().set(Pipeline::new(name, Role::Leader)).unwrap();
+        network.nodes[3].own_list.set(Pipeline::new(name, Role::Leader)).unwrap();
     }
     let session = network.nodes[3].identity().session;
     network.run_until("nodes miss pipelines", |network| {
         (0..20).filter(|number| *number != 3).all(|number| {
-            network.nodes[number].copies().get(session).is_some_and(|copy| {
-                copy.pipelines().len() == 100
-                    && copy.about().http.as_ref().is_some_and(|http| http.len() == 200)
+            network.nodes[number].copies.get(session).is_some_and(|copy| {
+                copy.pipelines.len() == 100 && copy.about.http.as_ref().is_some_and(|http| http.len() == 200)
             })
         })
     });
@@ -359,28 +360,26 @@ fn small_packets_carry_long_names_and_many_pipelines() {
 
 #[test]
 fn two_halves_of_a_cluster_join_again_after_a_partition() {
-    let mut network = Network::new(1);
-    network.add_members(12);
+    let mut network = Network::with_members(1, 12);
     network.partitions[6..].fill(1);
     network.run_until("a half still sees the other", |network| {
         network.see_only_each_other(0..6) && network.see_only_each_other(6..12)
     });
     network.partitions.fill(0);
-    network.run_until("the halves stay apart", |network| network.see_only_each_other(0..12));
+    network.run_until_only(0..12);
 }
 
 #[test]
 fn a_change_whose_requests_a_partition_has_swallowed_is_copied_afterwards() {
-    let mut network = Network::new(1);
-    network.add_members(12);
+    let mut network = Network::with_members(1, 12);
     let session = network.nodes[11].identity().session;
     let has_change = |network: &Network, number: usize| {
-        network.nodes[number].copies().get(session).is_some_and(|copy| !copy.pipelines().is_empty())
+        network.nodes[number].copies.get(session).is_some_and(|copy| !copy.pipelines.is_empty())
     };
     let is_request = |mut packet: &[u8]| {
         Head::read(&mut packet, crate::wire::VERSION).is_ok_and(|head| head.kind == Kind::AskPipelines)
     };
-    network.nodes[11].own_list_mut().set(Pipeline::new("orders", Role::Leader)).unwrap();
+    network.nodes[11].own_list.set(Pipeline::new("orders", Role::Leader)).unwrap();
     // Find the first node that asks node 11 for the change. A packet travels for at least 100 µs, so after a
     // step of 50 µs, the request is still unanswered.
     let asker = loop {
@@ -402,20 +401,18 @@ fn a_change_whose_requests_a_partition_has_swallowed_is_copied_afterwards() {
 
 #[test]
 fn a_node_whose_process_was_stopped_comes_back() {
-    let mut network = Network::new(1);
-    network.add_members(5);
+    let mut network = Network::with_members(1, 5);
     network.dead[4] = true;
-    let stopped = network.run_until("the node seems alive", |network| network.see_only_each_other(0..4));
+    let stopped = network.run_until_only(0..4);
     network.run_for(Duration::from_secs(10));
     network.wake(4, stopped + Duration::from_secs(10));
-    network.run_until("the node stays away", |network| network.see_only_each_other(0..5));
+    network.run_until_only(0..5);
 }
 
 #[test]
 fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
     for seed in testkit::seeds(0..10) {
-        let mut network = Network::new(seed);
-        network.add_members(5);
+        let mut network = Network::with_members(seed, 5);
         for (number, known) in [(5, 0), (6, 1)] {
             network.add(Settings::new("twin", address(number)));
             network.nodes[number].set_seeds(vec![address(known)], None);
@@ -423,7 +420,7 @@ fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
         let refused = |network: &Network| -> Vec<usize> {
             let is_refused = |number: &usize| {
                 let node = &network.nodes[*number];
-                node.is_searching() && matches!(node.join_problem(), Some(Error::NameTaken { .. }))
+                node.is_searching() && matches!(node.join_problem, Some(Error::NameTaken { .. }))
             };
             [5, 6].into_iter().filter(is_refused).collect()
         };
@@ -452,8 +449,7 @@ fn of_two_nodes_with_one_name_that_join_at_once_one_stays_out_and_says_why() {
 
 #[test]
 fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
-    let mut network = Network::new(1);
-    network.add_members(2);
+    let mut network = Network::with_members(1, 2);
     network.recorded = Some(Vec::new());
     // Probe numbers wrap around after 255. Run long enough to record a response for every possible number.
     network.run_for(Duration::from_secs(300));
@@ -477,8 +473,7 @@ fn recorded_packets_neither_revive_a_dead_node_nor_reach_one_that_restarted() {
 
 #[test]
 fn a_node_that_has_heard_too_many_senders_takes_a_new_session() {
-    let mut network = Network::new(1);
-    network.add_members(5);
+    let mut network = Network::with_members(1, 5);
     let before = network.nodes[0].identity().session;
     // A node remembers at most 100,000 senders, so send it packets from that many sessions. It refuses each
     // empty packet as malformed, but only after it has recorded the sender.

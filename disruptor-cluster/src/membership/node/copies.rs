@@ -75,10 +75,6 @@ impl BroadcastHandler<Identity> for ChangeNumbers {
 }
 
 impl Latest {
-    fn add_node(&mut self, session: u64) {
-        self.by_session.entry(session).or_insert(0);
-    }
-
     /// Returns false if the node is unknown, or the number isn't new.
     fn record(&mut self, session: u64, last_change: u64) -> bool {
         let Some(recorded) = self.by_session.get_mut(&session) else { return false };
@@ -109,7 +105,7 @@ pub(in crate::membership) struct Copies {
     /// The latest change number that this node has announced.
     last_announced: u64,
     /// How often a copy has changed.
-    revision: u64,
+    pub(in crate::membership) revision: u64,
 }
 
 impl Copies {
@@ -130,13 +126,9 @@ impl Copies {
         self.lists.get(&session)
     }
 
-    pub(in crate::membership) fn revision(&self) -> u64 {
-        self.revision
-    }
-
     pub(super) fn start_copying_pipelines(&mut self, session: u64) {
         self.lists.entry(session).or_default();
-        self.change_numbers.lock().add_node(session);
+        self.change_numbers.lock().by_session.entry(session).or_insert(0);
         // Act as if the other node had announced the first change to its list. The next round of gossip then
         // requests the list, unless a change of that node was already recorded.
         self.record_change_number(session, FIRST_CHANGE);
@@ -148,14 +140,9 @@ impl Copies {
 
     /// Schedules a request if the copy lacks `last_change`, even if an earlier request for it was given up.
     pub(super) fn request_if_behind(&mut self, session: u64, last_change: u64, now: Duration) {
-        if self.lists.get(&session).is_some_and(|copy| copy.copied_until() < last_change) {
+        if self.lists.get(&session).is_some_and(|copy| copy.copied_until < last_change) {
             self.requests.entry(session).or_insert(Request { send_at: now, unanswered_tries: 0 });
         }
-    }
-
-    fn due_sessions(&self, now: Duration) -> Vec<u64> {
-        let due = self.requests.iter().filter(|(_, request)| request.send_at <= now);
-        due.map(|(session, _)| *session).take(MAX_REQUESTS_PER_ROUND).collect()
     }
 
     /// Records that this node has taken a new session id.
@@ -181,22 +168,14 @@ impl Copies {
 
 impl Node {
     pub(super) fn exchange_pipeline_changes(&mut self) {
-        self.announce_change();
-        self.schedule_requests();
-        self.send_due_requests();
-    }
-
-    fn announce_change(&mut self) {
-        let last_change = self.own_list.last_change();
+        let last_change = self.own_list.last_change;
         if self.copies.last_announced < last_change {
             self.copies.last_announced = last_change;
             let item = encode(&Change { session: self.identity().session, last_change });
             // This can't fail, because the broadcast fits into any packet.
             let _ = self.swim.add_broadcast(&item);
         }
-    }
 
-    fn schedule_requests(&mut self) {
         let sessions = std::mem::take(&mut self.copies.change_numbers.lock().changed_sessions);
         for session in sessions {
             // This node's own announcements are recorded too, but it needs no copy of its own list.
@@ -210,14 +189,19 @@ impl Node {
                 self.copies.requests.insert(session, Request { send_at: self.now, unanswered_tries: 0 });
             }
         }
+
+        self.send_due_requests();
     }
 
     /// Sends as many of the due requests as one round allows. Gives up on nodes that are down or aren't
     /// responding.
     fn send_due_requests(&mut self) {
         self.copies.requests_left_in_round = MAX_REQUESTS_PER_ROUND;
-        for session in self.copies.due_sessions(self.now) {
-            if let Some(address) = self.address_if_up(session)
+        let due = self.copies.requests.iter().filter(|(_, request)| request.send_at <= self.now);
+        let due: Vec<u64> = due.map(|(session, _)| *session).take(MAX_REQUESTS_PER_ROUND).collect();
+        for session in due {
+            let member = self.swim.iter_members().find(|member| member.id().session == session);
+            if let Some(address) = member.map(|member| member.id().address)
                 && self.copies.requests[&session].unanswered_tries < MAX_UNANSWERED_TRIES
             {
                 self.request_next_part(session, address);
@@ -225,11 +209,6 @@ impl Node {
                 self.copies.requests.remove(&session);
             }
         }
-    }
-
-    fn address_if_up(&self, session: u64) -> Option<SocketAddr> {
-        let member = self.swim.iter_members().find(|member| member.id().session == session)?;
-        Some(member.id().address)
     }
 
     fn request_next_part(&mut self, session: u64, address: SocketAddr) {

@@ -55,14 +55,6 @@ pub(super) struct Attempt {
     deadline: Option<Duration>,
 }
 
-impl Attempt {
-    /// Whether a caller waits for this attempt's result. A caller's attempt has no deadline, because the
-    /// caller cancels it. The attempts that the node starts by itself always have a deadline.
-    fn is_awaited(&self) -> bool {
-        self.deadline.is_none()
-    }
-}
-
 enum Step {
     Greet,
     CheckNamesake { seed: Identity, namesake: Identity, hellos_sent: u8 },
@@ -80,10 +72,6 @@ struct ListPart {
 }
 
 impl Node {
-    pub(in crate::membership) fn join_problem(&self) -> Option<&Error> {
-        self.join_problem.as_ref()
-    }
-
     /// Returns whether the node is searching for other nodes: it knows no other member, the cluster has
     /// declared it dead, or its name is taken.
     pub(in crate::membership) fn is_searching(&self) -> bool {
@@ -102,8 +90,7 @@ impl Node {
             self.next_search = self.now;
         }
         // If all seeds resolve, clear an earlier seed error, but keep any other problem.
-        let had_seed_error = matches!(self.join_problem, Some(Error::Seed { .. }));
-        if seed_error.is_some() || had_seed_error {
+        if seed_error.is_some() || matches!(self.join_problem, Some(Error::Seed { .. })) {
             self.join_problem = seed_error;
         }
     }
@@ -141,23 +128,16 @@ impl Node {
         let Some(attempt) = self.attempts.remove(&token) else { return };
         match &result {
             Ok(()) => self.join_problem = None,
-            Err(error) => self.note_failed_attempt(error),
+            // After a timeout, keep the earlier problem. It may be a rejection, which says more than a
+            // timeout.
+            Err(Error::NoAnswer { .. }) if self.join_problem.is_some() => {}
+            Err(error) if self.is_searching() => self.join_problem = Some(error.clone()),
+            Err(_) => {}
         }
-        if attempt.is_awaited() {
+        // Only a waiting caller's attempt has no deadline.
+        if attempt.deadline.is_none() {
             self.attempt_results.insert(token, result);
         }
-    }
-
-    fn note_failed_attempt(&mut self, error: &Error) {
-        if !self.is_searching() {
-            return;
-        }
-        // After a timeout, keep the earlier problem. It may be a rejection, which says more than a timeout.
-        let is_timeout = matches!(error, Error::NoAnswer { .. });
-        if is_timeout && self.join_problem.is_some() {
-            return;
-        }
-        self.join_problem = Some(error.clone());
     }
 
     pub(super) fn maintain_member_list(&mut self) {
@@ -169,39 +149,32 @@ impl Node {
         let interval = self.settings.probe_interval;
         if self.is_searching() && self.next_search <= self.now {
             self.next_search = self.now + interval;
-            self.search_for_others();
+            let mut addresses = self.seeds.clone();
+            for _ in 0..3 {
+                if let Some(address) = self.random_other_address(|member| member.state() != foca::State::Down)
+                {
+                    addresses.push(address);
+                }
+            }
+            self.greet(addresses);
         }
         if self.next_heal <= self.now {
             self.next_heal = self.now + interval * HEAL_INTERVALS;
-            self.greet_random_down_node();
+            // A node that is down may only have been cut off. The hello then joins the two parts again.
+            let is_down =
+                |member: &Member<Identity>| member.state() == foca::State::Down && !member.id().left;
+            if self.standing == Standing::Member
+                && let Some(address) = self.random_other_address(is_down)
+            {
+                self.greet(vec![address]);
+            }
         }
         if self.next_sync <= self.now {
             self.next_sync = self.now + interval * SYNC_INTERVALS;
-            self.forget_pipeline_lists_of_unknown_nodes();
+            let mut known: HashSet<u64> = self.others().map(|(node, _)| node.session).collect();
+            known.insert(self.identity().session);
+            self.copies.forget_all_but(&known);
             self.sync_members();
-        }
-    }
-
-    fn search_for_others(&mut self) {
-        let mut addresses = self.seeds.clone();
-        for _ in 0..3 {
-            if let Some(address) = self.random_other_address(|member| member.state() != foca::State::Down) {
-                addresses.push(address);
-            }
-        }
-        self.greet(addresses);
-    }
-
-    /// If this node is a member, greets a random node that is down and hasn't left. That node may only have
-    /// been cut off, and the hello then lets the two parts of the cluster find each other again.
-    fn greet_random_down_node(&mut self) {
-        if self.standing != Standing::Member {
-            return;
-        }
-        let address =
-            self.random_other_address(|member| member.state() == foca::State::Down && !member.id().left);
-        if let Some(address) = address {
-            self.greet(vec![address]);
         }
     }
 
@@ -209,12 +182,6 @@ impl Node {
         if self.standing == Standing::Member {
             self.greet(addresses);
         }
-    }
-
-    fn forget_pipeline_lists_of_unknown_nodes(&mut self) {
-        let mut known: HashSet<u64> = self.others().map(|(node, _)| node.session).collect();
-        known.insert(self.identity().session);
-        self.copies.forget_all_but(&known);
     }
 
     /// Begins to copy the member list of a random peer, in case this node has missed some gossip.
@@ -310,7 +277,11 @@ impl Node {
             return Ok(());
         }
         if self.may_welcome(&hello.node) {
-            let welcome = self.greeting(hello.token, self.namesake_of(&hello.node));
+            let known =
+                self.other_swim_members().find(|member| member.id().name_hash == hello.node.name_hash);
+            let namesake = known
+                .map(|it| Namesake { node: it.id().clone(), is_active: it.state() != foca::State::Down });
+            let welcome = self.greeting(hello.token, namesake);
             // Respond to the address in the authenticated payload. The UDP source address could be spoofed.
             self.send(Kind::Welcome, hello.node.session, hello.node.address, &welcome);
         }
@@ -328,24 +299,17 @@ impl Node {
         }
     }
 
-    fn namesake_of(&self, node: &Identity) -> Option<Namesake> {
-        let member = self.other_swim_members().find(|member| member.id().name_hash == node.name_hash)?;
-        Some(Namesake { node: member.id().clone(), is_active: member.state() != foca::State::Down })
-    }
-
     pub(super) fn handle_welcome(&mut self, content: &[u8]) -> Result<(), Refused> {
         let welcome = Greeting::read(content)?;
         let Some(attempt) = self.attempts.get(&welcome.token) else { return Ok(()) };
         // If the sender has this node's name, the name is taken. Check this at every step, because
         // `Step::CheckNamesake` also sends hellos, to find out whether such a node is running.
-        let has_same_name = welcome.node.name_hash == self.identity().name_hash;
-        if has_same_name {
+        if welcome.node.name_hash == self.identity().name_hash {
             self.end_with_name_taken(welcome.token, &welcome.node);
             return Ok(());
         }
         // Hellos are resent, so an attempt may get several welcomes. Only the first one counts.
-        let is_already_welcomed = !matches!(attempt.step, Step::Greet);
-        if is_already_welcomed {
+        if !matches!(attempt.step, Step::Greet) {
             return Ok(());
         }
         match self.check_compatible(&welcome, attempt.address) {
@@ -358,7 +322,11 @@ impl Node {
     /// Fails an attempt, because the running node `namesake` has this node's name. Only one of the two can
     /// keep the name.
     fn end_with_name_taken(&mut self, token: u64, namesake: &Identity) {
-        if !self.keeps_name_against(namesake) {
+        let has_peers = self.swim.num_members() > 0;
+        // A node's generation is initially its start time, so the lower generation means the earlier start.
+        let started_first = self.identity().generation < namesake.generation;
+        let keeps_name = self.standing == Standing::Member && (has_peers || started_first);
+        if !keeps_name {
             self.standing = Standing::NameTaken;
         }
         let error = Error::NameTaken { name: self.settings.name.clone(), address: namesake.address };
@@ -388,14 +356,6 @@ impl Node {
         }
     }
 
-    /// Whether this node keeps its name, although the running node `namesake` has the same name.
-    fn keeps_name_against(&self, namesake: &Identity) -> bool {
-        let has_peers = self.swim.num_members() > 0;
-        // A node's generation is initially its start time, so the lower generation means the earlier start.
-        let started_first = self.identity().generation < namesake.generation;
-        self.standing == Standing::Member && (has_peers || started_first)
-    }
-
     fn check_compatible(&self, welcome: &Greeting, address: SocketAddr) -> Result<(), Error> {
         if welcome.format != self.settings.format {
             return Err(Error::Format { address, theirs: welcome.format, ours: self.settings.format });
@@ -408,25 +368,12 @@ impl Node {
     }
 
     fn enter(&mut self, token: u64, seed: Identity, generation_to_outrank: Option<u64>) {
-        self.become_member(generation_to_outrank);
-        self.announce_to(&seed);
-        let attempt = self.attempts.get_mut(&token).expect("only living attempts enter");
-        attempt.step = Step::CopyMembers { seed, cursor: START_OF_LIST };
-        self.continue_attempt(token);
-    }
-
-    /// Makes this node a member, with a generation above `generation_to_outrank` if that is given.
-    fn become_member(&mut self, generation_to_outrank: Option<u64>) {
         let is_outranked = generation_to_outrank.is_some_and(|theirs| theirs >= self.identity().generation);
-        if self.standing == Standing::Member && !is_outranked {
-            return;
+        if self.standing != Standing::Member || is_outranked {
+            let identity = self.identity().successor_above(generation_to_outrank.unwrap_or(0));
+            let _ = self.swim.change_identity(identity, &mut self.effects);
+            self.standing = Standing::Member;
         }
-        let identity = self.identity().successor_above(generation_to_outrank.unwrap_or(0));
-        let _ = self.swim.change_identity(identity, &mut self.effects);
-        self.standing = Standing::Member;
-    }
-
-    fn announce_to(&mut self, seed: &Identity) {
         // If this node already knows other members, broadcast the seed to them. They may not know the seed
         // yet, for example if two seeds have both just started.
         let broadcast = self.swim.num_members() > 0;
@@ -435,6 +382,9 @@ impl Node {
         let _ = self.swim.apply_many([Member::alive(seed.clone())].into_iter(), broadcast, &mut self.effects);
         let _ = self.swim.announce(seed.clone(), &mut self.effects);
         self.apply_swim_effects();
+        let attempt = self.attempts.get_mut(&token).expect("only living attempts enter");
+        attempt.step = Step::CopyMembers { seed, cursor: START_OF_LIST };
+        self.continue_attempt(token);
     }
 
     pub(super) fn handle_ask_members(
@@ -478,8 +428,7 @@ impl Node {
         let is_last = next_cursor == END_OF_LIST;
         // Requests are resent, so a part may arrive twice. This node has copied the list up to `cursor`, and
         // this part ends at `next_cursor`. The last part has no such position to compare.
-        let is_duplicate = !is_last && next_cursor <= *cursor;
-        if is_duplicate {
+        if !is_last && next_cursor <= *cursor {
             return Ok(());
         }
         *cursor = next_cursor;

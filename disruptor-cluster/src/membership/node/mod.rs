@@ -62,7 +62,7 @@ pub(super) struct Node {
     seeds: Vec<SocketAddr>,
     attempts: BTreeMap<u64, Attempt>,
     attempt_results: HashMap<u64, Result<(), Error>>,
-    join_problem: Option<Error>,
+    pub(super) join_problem: Option<Error>,
     /// When the node next searches for other nodes, greets a node that is down, and copies another node's
     /// member list.
     next_search: Duration,
@@ -70,9 +70,9 @@ pub(super) struct Node {
     next_sync: Duration,
 
     /// This node's list of pipelines, which it advertises.
-    own_list: OwnList,
+    pub(super) own_list: OwnList,
     /// This node's copies of the other nodes' lists of pipelines.
-    copies: Copies,
+    pub(super) copies: Copies,
 }
 
 impl Node {
@@ -124,18 +124,6 @@ impl Node {
 
     pub(super) fn identity(&self) -> &Identity {
         self.swim.identity()
-    }
-
-    pub(super) fn own_list(&self) -> &OwnList {
-        &self.own_list
-    }
-
-    pub(super) fn own_list_mut(&mut self) -> &mut OwnList {
-        &mut self.own_list
-    }
-
-    pub(super) fn copies(&self) -> &Copies {
-        &self.copies
     }
 
     /// Returns the other nodes, including those that are down.
@@ -197,13 +185,14 @@ impl Node {
 
     pub(super) fn run_timers(&mut self, now: Duration) {
         self.now = now;
-        while let Some(timer) = self.take_due_timer() {
+        while let Some(first) = self.timers.first_entry()
+            && first.key().0 <= now
+        {
             // An error only means that a probe of another node was cut short. `swim` begins the next probe.
-            let _ = self.swim.handle_timer(timer, &mut self.effects);
+            let _ = self.swim.handle_timer(first.remove(), &mut self.effects);
             self.apply_swim_effects();
         }
-        let is_round_due = self.next_round <= now;
-        if is_round_due {
+        if self.next_round <= now {
             self.next_round = now + self.settings.gossip_interval;
             self.maintain_member_list();
             self.exchange_pipeline_changes();
@@ -214,12 +203,6 @@ impl Node {
         if self.replay_windows.has_too_many_senders() && self.standing == Standing::Member {
             self.change_session();
         }
-    }
-
-    fn take_due_timer(&mut self) -> Option<Timer<Identity>> {
-        let first = self.timers.first_entry()?;
-        let (deadline, _) = *first.key();
-        if deadline <= self.now { Some(first.remove()) } else { None }
     }
 
     /// Handles a packet, and queues any replies for `take_outgoing`. Fails if the packet is refused, for
@@ -240,8 +223,7 @@ impl Node {
         if head.to_session != self.identity().session {
             return Err(Refused::Outdated);
         }
-        let is_new = self.replay_windows.mark_received(head.from_session, head.counter);
-        if !is_new {
+        if !self.replay_windows.mark_received(head.from_session, head.counter) {
             // The packet is a replay, or is too old to tell.
             return Err(Refused::Outdated);
         }
@@ -296,7 +278,7 @@ impl Node {
         while let Some((to, packet)) = self.effects.to_send() {
             // Each packet begins with the number of the last change to this node's pipeline list. The
             // receiver can then tell whether its copy of the list is behind.
-            let last_change = self.own_list.last_change();
+            let last_change = self.own_list.last_change;
             let content = [&last_change.to_be_bytes(), &packet[..]].concat();
             self.send(Kind::Gossip, to.session, to.address, &content);
         }
