@@ -128,25 +128,31 @@ mod tests {
     use crate::raft::formats::types::{HistoryId, Id};
     use crate::replication::replica_file::ReplicaFile;
 
+    const CENSUS: Census = Census {
+        all_nodes: 3,
+        min_founders: 2,
+        connected: 2,
+        expected: 3,
+        expects_events: false,
+        waited: Duration::ZERO,
+    };
+
+    fn replica(replica: u64, past: Past, committed: i64) -> Standing {
+        Standing { replica, past, committed, end: committed, ..Standing::default() }
+    }
+
     #[test]
     fn a_replica_that_was_catching_up_on_nats_holds_up_no_founding_unless_it_is_longer() {
-        let census = Census {
-            all_nodes: 2,
-            min_founders: 2,
-            connected: 2,
-            expected: 2,
-            expects_events: true,
-            waited: Duration::ZERO,
-        };
-        let replica = |replica, epoch, committed| {
+        let census = Census { all_nodes: 2, expected: 2, expects_events: true, ..CENSUS };
+        let from_nats = |id, epoch, committed| {
             let file = serde_json::json!({ "log_id": 1, "leader": { "epoch": epoch, "instance": 1 } });
             let file: ReplicaFile = serde_json::from_value(file).expect("valid");
             let rank = file.nats_rank().expect("it has had a leader").ending_at(committed);
-            Standing { replica, past: Past::Nats(rank), committed, end: committed, ..Standing::default() }
+            replica(id, Past::Nats(rank), committed)
         };
-        let ranked = replica(1, 7, 100);
+        let ranked = from_nats(1, 7, 100);
         let step_beside = |unranked_end| {
-            decide(&Key::new("orders", 1), &[ranked.clone(), replica(2, 0, unranked_end)], census)
+            decide(&Key::new("orders", 1), &[ranked.clone(), from_nats(2, 0, unranked_end)], census)
         };
         assert_eq!(step_beside(100), Step::Alone);
         assert!(matches!(step_beside(101), Step::Undecidable(_)));
@@ -154,21 +160,6 @@ mod tests {
 
     #[test]
     fn an_empty_group_needs_a_majority_and_one_with_a_past_needs_everyone() {
-        let census = Census {
-            all_nodes: 3,
-            min_founders: 2,
-            connected: 2,
-            expected: 3,
-            expects_events: false,
-            waited: Duration::ZERO,
-        };
-        let replica = |replica, past, committed| Standing {
-            replica,
-            past,
-            committed,
-            end: committed,
-            ..Standing::default()
-        };
         let step = |own: &Standing, others: &[Standing], census| {
             decide(&Key::LIST, &[std::slice::from_ref(own), others].concat(), census)
         };
@@ -177,21 +168,21 @@ mod tests {
         let others = [replica(3, Past::Nothing, 0)];
         let past = Past::Raft(HistoryId::begin(1, 0));
         assert_eq!(
-            (step(&blank, &[], census), step(&blank, &others, census)),
+            (step(&blank, &[], CENSUS), step(&blank, &others, CENSUS)),
             (Step::LacksResponses(1), Step::Together)
         );
-        assert_eq!(step(&blank, &others, Census { connected: 3, ..census }), Step::Wait);
-        assert_eq!(step(&blank, &others, Census { expects_events: true, ..census }), Step::LacksResponses(1));
+        assert_eq!(step(&blank, &others, Census { connected: 3, ..CENSUS }), Step::Wait);
+        assert_eq!(step(&blank, &others, Census { expects_events: true, ..CENSUS }), Step::LacksResponses(1));
         assert_eq!(
-            (step(&local, &[], census), step(&blank, std::slice::from_ref(&local), census)),
+            (step(&local, &[], CENSUS), step(&blank, std::slice::from_ref(&local), CENSUS)),
             (Step::Alone, Step::Wait)
         );
         let forgetful = replica(6, Past::Nothing, 9);
-        assert_eq!(step(&forgetful, &others, census), Step::LacksResponses(1));
-        assert_eq!(step(&forgetful, &[blank.clone(), replica(7, Past::Nothing, 8)], census), Step::Alone);
-        assert_eq!(step(&replica(4, past, 9), &others, census), Step::LacksResponses(1));
-        assert_eq!(step(&replica(4, past, 9), &[blank.clone(), replica(5, past, 8)], census), Step::Alone);
-        assert_eq!(step(&replica(4, past, 9), &[blank, replica(5, past, 10)], census), Step::Wait);
+        assert_eq!(step(&forgetful, &others, CENSUS), Step::LacksResponses(1));
+        assert_eq!(step(&forgetful, &[blank.clone(), replica(7, Past::Nothing, 8)], CENSUS), Step::Alone);
+        assert_eq!(step(&replica(4, past, 9), &others, CENSUS), Step::LacksResponses(1));
+        assert_eq!(step(&replica(4, past, 9), &[blank.clone(), replica(5, past, 8)], CENSUS), Step::Alone);
+        assert_eq!(step(&replica(4, past, 9), &[blank, replica(5, past, 10)], CENSUS), Step::Wait);
     }
 
     #[test]
@@ -204,13 +195,7 @@ mod tests {
             end,
             ..Standing::default()
         };
-        let restored = |committed| Standing {
-            replica: 3,
-            past: history.map_or(Past::Nothing, Past::Raft),
-            committed,
-            end: committed,
-            ..Standing::default()
-        };
+        let restored = |committed| replica(3, history.map_or(Past::Nothing, Past::Raft), committed);
         let chosen = |committed| {
             best(&Key::LIST, &[logged(1, 1, 50), logged(2, 2, 40), restored(committed)]).map(|it| it.replica)
         };
@@ -228,8 +213,7 @@ mod tests {
                 end: 10,
                 ..Standing::default()
             };
-            let forgetful =
-                Standing { replica: 2, committed: forgetful_end, end: forgetful_end, ..Standing::default() };
+            let forgetful = replica(2, Past::Nothing, forgetful_end);
             let all = [intact, forgetful];
             let best = best(&Key::LIST, &all).expect("there are two");
             (best.replica, check_best(&Key::new("orders", 1), &all, best, 2).is_ok())

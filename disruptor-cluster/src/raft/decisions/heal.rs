@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_gives_up_its_vote_only_for_an_intact_leader_with_a_majority() {
+    fn a_replica_gives_up_its_vote_only_for_an_intact_leader_whose_majority_is_not_in_doubt() {
         let history = Some(HistoryId::begin(1, 0));
         let voter = Standing { history, is_voter: true, is_ready: true, voters: 3, ..Standing::default() };
         let leader = Standing { is_leader: true, ..voter.clone() };
@@ -70,14 +70,8 @@ mod tests {
         assert!(!is_dispensable(history, std::slice::from_ref(&leader)));
         assert!(!is_dispensable(history, &[voter.clone(), voter.clone()]));
         assert!(!is_dispensable(history, &[Standing { is_ready: false, ..leader.clone() }, voter.clone()]));
-        assert!(!is_dispensable(Some(HistoryId::begin(2, 0)), &[leader, voter]));
-    }
+        assert!(!is_dispensable(Some(HistoryId::begin(2, 0)), &[leader.clone(), voter.clone()]));
 
-    #[test]
-    fn a_leader_has_no_majority_by_its_claim_or_with_a_voter_in_doubt() {
-        let history = Some(HistoryId::begin(1, 0));
-        let voter = Standing { history, is_voter: true, is_ready: true, voters: 3, ..Standing::default() };
-        let leader = Standing { is_leader: true, ..voter.clone() };
         let copy = Standing { is_in_doubt: true, ..voter.clone() };
         assert!(has_leader_with_majority(&[leader.clone(), voter]));
         assert!(!has_leader_with_majority(std::slice::from_ref(&leader)));

@@ -24,7 +24,7 @@ fn stamp_of(servers: &Servers, name: &str) -> Stamp {
 
 /// Copies the disks of the leader and a standby, commits `lost_events` more events, and crashes both servers.
 async fn copy_and_crash_two(servers: &mut Servers, lost_events: usize) -> Copies {
-    let leader = servers.leader().expect("a server leads");
+    let leader = servers.expect_leader();
     let mut names = PEERS;
     names.sort_by_key(|name| *name != leader);
     let [leader, standby, intact] = names;
@@ -53,10 +53,10 @@ fn copies_that_keep_their_votes_leave_the_election_to_an_intact_replica() {
         let events = servers.events(intact);
         for (name, mut image) in images {
             image.birth = servers.empty_disk().birth;
-            servers.start(name, &PEERS, image);
+            servers.start(name, image);
         }
         servers.rest(Duration::from_secs(5)).await;
-        assert_eq!(servers.events(&servers.leader().expect("a server leads")), events);
+        assert_eq!(servers.events(&servers.expect_leader()), events);
     });
 }
 
@@ -65,7 +65,7 @@ async fn check_conflict_is_moved_aside(servers: &mut Servers, lost_events: usize
     let Copies { images, intact } = copy_and_crash_two(servers, lost_events).await;
     let kept_events = servers.events(intact).len() - lost_events;
     for (name, image) in images {
-        servers.start(name, &PEERS, image);
+        servers.start(name, image);
     }
     isolate(servers, intact, BOTH_DIRECTIONS);
     servers.may_differ = true;
@@ -75,12 +75,12 @@ async fn check_conflict_is_moved_aside(servers: &mut Servers, lost_events: usize
     servers.publish_in_series(new_events).await;
     // The leader purges its log, so the intact replica gets a snapshot.
     servers.rest(Duration::from_secs(10)).await;
-    servers.network.weather.send_replace(Default::default());
+    servers.mend_network();
     servers.rest(Duration::from_secs(5)).await;
 
     let events = servers.events(intact);
     assert_eq!(events.len(), kept_events + new_events);
-    assert_eq!(events, servers.events(&servers.leader().expect("a server leads")));
+    assert_eq!(events, servers.events(&servers.expect_leader()));
     assert!(servers.running[intact].image.has_moved_aside());
     servers.may_differ = false;
 }

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use super::servers::{Image, REPLICA_FILE, Servers, key};
-use super::simulation::{LIST_CHECKPOINT, PEERS, simulate};
+use super::servers::{Image, REPLICA_FILE, Servers};
+use super::simulation::{PEERS, simulate};
 
 const ACKNOWLEDGED: [&str; 2] = ["under the first leader", "under the second leader"];
 
@@ -32,24 +32,33 @@ async fn disks_from_nats(servers: &mut Servers) -> Disks {
     Disks { deposed, leader, standby }
 }
 
+/// Starts `a`, `b` and so on with these disks, and gives them time to found the group.
+async fn start_and_wait(servers: &mut Servers, disks: impl IntoIterator<Item = Image>) {
+    for (name, disk) in PEERS.into_iter().zip(disks) {
+        servers.start(name, disk);
+    }
+    servers.rest(FOUNDING_TIME).await;
+}
+
+async fn expect_acknowledged(servers: &mut Servers) {
+    servers.rest(FOUNDING_TIME).await;
+    assert_eq!(servers.events("a"), ACKNOWLEDGED);
+}
+
 #[test]
 fn a_replica_shows_no_event_until_the_cluster_has_settled_which_are_committed() {
     simulate(0..1, async |servers| {
         let Disks { deposed, leader, standby } = disks_from_nats(servers).await;
-        servers.start("a", &PEERS, deposed);
-        servers.start("b", &PEERS, standby);
-        servers.rest(FOUNDING_TIME).await;
+        start_and_wait(servers, [deposed, standby]).await;
         assert!(!servers.has_stream("a"));
 
         // The first run has stored the void events as committed, so a restart must not trust that.
         let deposed = servers.crash("a");
-        servers.start("a", &PEERS, deposed);
-        servers.rest(FOUNDING_TIME).await;
+        start_and_wait(servers, [deposed]).await;
         assert!(!servers.has_stream("a"));
 
-        servers.start("c", &PEERS, leader);
-        servers.rest(FOUNDING_TIME).await;
-        assert_eq!(servers.events("a"), ACKNOWLEDGED);
+        servers.start("c", leader);
+        expect_acknowledged(servers).await;
     });
 }
 
@@ -57,7 +66,7 @@ fn a_replica_shows_no_event_until_the_cluster_has_settled_which_are_committed() 
 fn a_voter_on_nats_is_awaited_even_if_the_settings_leave_it_out() {
     type Start = fn(&mut Servers, &str, Image);
     let ways: [Start; 2] = [
-        |servers, name, disk| servers.start(name, &["a", "b"], disk),
+        |servers, name, disk| servers.start_among(name, &["a", "b"], disk),
         |servers, name, disk| servers.start_with_seeds(name, &["a"], disk),
     ];
     simulate(0..1, async |servers| {
@@ -67,12 +76,11 @@ fn a_voter_on_nats_is_awaited_even_if_the_settings_leave_it_out() {
             start(servers, "a", deposed);
             start(servers, "b", also_deposed);
             servers.rest(FOUNDING_TIME).await;
-            let problem = servers.running["a"].replication.status().problem.expect("it doesn't begin");
+            let problem = servers.status("a").problem.expect("it doesn't begin");
             assert!(problem.contains("no response from c"), "{problem}");
 
             start(servers, "c", leader);
-            servers.rest(FOUNDING_TIME).await;
-            assert_eq!(servers.events("a"), ACKNOWLEDGED);
+            expect_acknowledged(servers).await;
         }
     });
 }
@@ -84,9 +92,9 @@ fn a_replica_that_has_lost_its_rank_waits_for_the_others() {
         for harm in harms {
             let Disks { deposed, leader, standby } = disks_from_nats(servers).await;
             harm(&deposed, REPLICA_FILE);
-            servers.start("a", &PEERS, deposed);
-            servers.start("b", &PEERS, standby);
-            servers.start("c", &PEERS, leader);
+            servers.start("a", deposed);
+            servers.start("b", standby);
+            servers.start("c", leader);
             // The list of pipelines begins, but the other two servers are slow to open the stream.
             servers.stop_replica("b");
             servers.stop_replica("c");
@@ -96,10 +104,9 @@ fn a_replica_that_has_lost_its_rank_waits_for_the_others() {
 
             for name in ["b", "c"] {
                 let disk = servers.crash(name);
-                servers.start(name, &PEERS, disk);
+                servers.start(name, disk);
             }
-            servers.rest(FOUNDING_TIME).await;
-            assert_eq!(servers.events("a"), ACKNOWLEDGED);
+            expect_acknowledged(servers).await;
         }
     });
 }
@@ -112,18 +119,14 @@ fn an_operator_chooses_if_most_replicas_have_lost_their_rank_or_have_diverged() 
             let Disks { deposed, leader, standby } = disks_from_nats(servers).await;
             harm(&leader);
             harm(&standby);
-            servers.start("a", &PEERS, deposed);
-            servers.start("b", &PEERS, standby);
-            servers.start("c", &PEERS, leader);
-            servers.rest(FOUNDING_TIME).await;
+            start_and_wait(servers, [deposed, standby, leader]).await;
             for server in servers.running.values() {
                 let problem = server.replication.status().problem.expect("it doesn't begin");
                 assert!(problem.contains("`disruptor cluster resolve orders`"), "{problem}");
             }
 
             servers.running["c"].replication.ask_to_resolve();
-            servers.rest(FOUNDING_TIME).await;
-            assert_eq!(servers.events("a"), ACKNOWLEDGED);
+            expect_acknowledged(servers).await;
         }
     });
 }
@@ -132,16 +135,12 @@ fn an_operator_chooses_if_most_replicas_have_lost_their_rank_or_have_diverged() 
 fn a_recovery_before_the_founding_prefers_acknowledged_events_to_more_events() {
     simulate(0..1, async |servers| {
         let Disks { deposed, standby, .. } = disks_from_nats(servers).await;
-        servers.start("a", &PEERS, deposed);
-        servers.start("b", &PEERS, standby);
-        servers.rest(FOUNDING_TIME).await;
-        let node = servers.running["a"].node.clone();
+        start_and_wait(servers, [deposed, standby]).await;
+        let node = servers.node("a");
         node.recover(Some(&["c".to_owned()])).await.expect("recovered at the first attempt");
-        servers.rest(FOUNDING_TIME).await;
-        assert_eq!(servers.events("a"), ACKNOWLEDGED);
+        expect_acknowledged(servers).await;
 
-        let empty = servers.empty_disk();
-        servers.start("c", &PEERS, empty);
+        servers.start_empty("c");
     });
 }
 
@@ -150,20 +149,16 @@ fn a_recovery_before_the_founding_lets_an_operator_choose_if_a_survivor_has_lost
     simulate(0..1, async |servers| {
         let Disks { deposed, standby, .. } = disks_from_nats(servers).await;
         standby.remove(REPLICA_FILE);
-        servers.start("a", &PEERS, deposed);
-        servers.start("b", &PEERS, standby);
-        servers.rest(FOUNDING_TIME).await;
-        let node = servers.running["a"].node.clone();
+        start_and_wait(servers, [deposed, standby]).await;
+        let node = servers.node("a");
         let lost = ["c".to_owned()];
         node.plan_recovery(Some(&lost)).await.expect("the list can be recovered");
         let refusal = node.recover(Some(&lost)).await.expect_err("it can't choose").to_string();
         assert!(refusal.contains("`disruptor cluster resolve orders`"), "{refusal}");
 
         servers.running["b"].replication.ask_to_resolve();
-        servers.rest(FOUNDING_TIME).await;
-        assert_eq!(servers.events("a"), ACKNOWLEDGED);
-        let empty = servers.empty_disk();
-        servers.start("c", &PEERS, empty);
+        expect_acknowledged(servers).await;
+        servers.start_empty("c");
     });
 }
 
@@ -171,30 +166,24 @@ fn a_recovery_before_the_founding_lets_an_operator_choose_if_a_survivor_has_lost
 fn a_lost_server_does_not_replace_a_group_that_is_founded_after_a_recovery_before_the_founding() {
     simulate(0..1, async |servers| {
         let Disks { leader, standby, .. } = disks_from_nats(servers).await;
-        servers.start("a", &PEERS, leader);
-        servers.start("b", &PEERS, standby);
-        servers.rest(FOUNDING_TIME).await;
-        servers.running["a"].node.recover(None).await.expect("recovered without `c`");
+        start_and_wait(servers, [leader, standby]).await;
+        servers.node("a").recover(None).await.expect("recovered without `c`");
         servers.rest(FOUNDING_TIME).await;
 
         let comeback = servers.crash("b");
         let damaged = servers.crash("a");
-        damaged.damage(LIST_CHECKPOINT);
-        damaged.damage("orders/raft/checkpoint");
+        damaged.damage_checkpoints();
         // The survivor has forgotten its terms, so it may lead in one that has had a leader.
         servers.is_split = true;
-        servers.start("a", &PEERS, damaged);
-        servers.rest(FOUNDING_TIME).await;
-        servers.running["a"].node.recover(None).await.expect("recovered without `b` and `c`");
+        start_and_wait(servers, [damaged]).await;
+        servers.node("a").recover(None).await.expect("recovered without `b` and `c`");
         servers.work(FOUNDING_TIME).await;
-        let history =
-            |servers: &Servers| servers.running["a"].node.replica(&key()).expect("it is open").history();
-        let recovered = history(servers);
 
-        servers.start("b", &PEERS, comeback);
-        let empty = servers.empty_disk();
-        servers.start("c", &PEERS, empty);
+        let recovered = servers.history("a");
+
+        servers.start("b", comeback);
+        servers.start_empty("c");
         servers.heal().await;
-        assert_eq!(history(servers), recovered);
+        assert_eq!(servers.history("a"), recovered);
     });
 }

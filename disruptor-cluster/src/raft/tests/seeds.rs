@@ -68,7 +68,7 @@ fn an_emptied_node_without_seeds_waits_for_its_cluster() {
         let disk = servers.empty_disk();
         servers.start_with_seeds("a", &[], disk);
         servers.work(Duration::from_secs(10)).await;
-        let problem = servers.running["a"].replication.status().problem.expect("it is alone");
+        let problem = servers.status("a").problem.expect("it is alone");
         assert!(problem.contains("`server.cluster.bootstrap_expect`"), "{problem}");
         servers.heal().await;
         assert_eq!(cluster_ids(servers), original);

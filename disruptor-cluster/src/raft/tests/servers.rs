@@ -14,11 +14,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::machines::{Disk, Machine, Network, Weather};
+use super::simulation::{LIST_CHECKPOINT, PEERS};
 use crate::raft::RaftSettings;
 use crate::raft::formats::message::Rpc;
-use crate::raft::formats::types::Key;
+use crate::raft::formats::types::{HistoryId, Key};
 use crate::raft::running::node::Node;
-use crate::replication::{Host, REPLICATE, Replication, Role};
+use crate::replication::{Host, REPLICATE, Replication, Role, Status};
 
 const TICK: Duration = Duration::from_millis(40);
 pub(super) const REPLICA_FILE: &str = "orders/replica.json";
@@ -133,6 +134,11 @@ impl Image {
         entries.any(|entry| entry.expect("listed").file_name().to_string_lossy().contains(".aside-"))
     }
 
+    pub(super) fn damage_checkpoints(&self) {
+        self.damage(LIST_CHECKPOINT);
+        self.damage("orders/raft/checkpoint");
+    }
+
     pub(super) fn remove(&self, file: &str) {
         fs::remove_file(self.directory.join(file)).expect("removed");
     }
@@ -207,7 +213,20 @@ impl Servers {
         Image { directory, birth: original.birth }
     }
 
-    pub(super) fn start(&mut self, name: &str, peers: &[&str], image: Image) {
+    pub(super) fn start(&mut self, name: &str, image: Image) {
+        self.start_among(name, &PEERS, image);
+    }
+
+    pub(super) fn start_empty(&mut self, name: &str) {
+        self.join_empty(name, &PEERS);
+    }
+
+    pub(super) fn join_empty(&mut self, name: &str, peers: &[&str]) {
+        let disk = self.empty_disk();
+        self.start_among(name, peers, disk);
+    }
+
+    pub(super) fn start_among(&mut self, name: &str, peers: &[&str], image: Image) {
         self.start_with(name, settings(name, peers, &image.directory), image);
     }
 
@@ -218,9 +237,7 @@ impl Servers {
 
     /// Ends the cluster, so that a scenario can begin another one.
     pub(super) async fn forget_cluster(&mut self) {
-        for name in Vec::from_iter(self.running.keys().cloned()) {
-            self.crash(&name);
-        }
+        self.crash_all();
         // Let its clients give up.
         self.rest(Duration::from_secs(4)).await;
         *lock(&self.model) = Model::default();
@@ -250,10 +267,45 @@ impl Servers {
         image
     }
 
+    pub(super) fn crash_all(&mut self) -> Vec<(String, Image)> {
+        let names: Vec<_> = self.running.keys().cloned().collect();
+        names.into_iter().map(|name| (name.clone(), self.crash(&name))).collect()
+    }
+
     /// Stops a server's replica of the stream. Its node and its list keep running.
     pub(super) fn stop_replica(&mut self, name: &str) {
         let (stopped, ..) = Replication::new(Handle::current());
         self.running.get_mut(name).expect("it runs").replication = stopped;
+    }
+
+    pub(super) fn node(&self, name: &str) -> Arc<Node> {
+        Arc::clone(&self.running[name].node)
+    }
+
+    pub(super) fn status(&self, name: &str) -> Status {
+        self.running[name].replication.status()
+    }
+
+    pub(super) fn history(&self, name: &str) -> Option<HistoryId> {
+        self.node(name).replica(&key()).expect("it is open").history()
+    }
+
+    pub(super) fn set_disk(&self, name: &str, disk: Disk) {
+        self.running[name].machine.disk.send_replace(disk);
+    }
+
+    pub(super) fn mend_network(&self) {
+        self.network.weather.send_replace(Weather::default());
+    }
+
+    pub(super) fn end_faults(&self) {
+        self.mend_network();
+        self.running.keys().for_each(|name| self.set_disk(name, Disk::Healthy));
+    }
+
+    #[track_caller]
+    pub(super) fn expect_leader(&self) -> String {
+        self.leader().expect("a server leads")
     }
 
     pub(super) fn leader(&self) -> Option<String> {
@@ -283,13 +335,13 @@ impl Servers {
     }
 
     pub(super) fn leader_among(&self, names: &[&str]) -> String {
-        let leads = |name: &&&str| self.running[**name].replication.status().role == Role::Leader;
+        let leads = |name: &&&str| self.status(name).role == Role::Leader;
         (*names.iter().find(leads).expect("one of them leads")).to_owned()
     }
 
     /// Returns the payloads of the events that a server's application can read.
     pub(super) fn events(&self, name: &str) -> Vec<String> {
-        let stream = lock(&self.running[name].application).stream.clone().expect("the replica is open");
+        let stream = self.stream(name).expect("the replica is open");
         let mut consumer = stream.consumer(Start::First);
         let mut payloads = Vec::new();
         while let Some(event) = consumer.try_next().expect("read") {
@@ -298,18 +350,21 @@ impl Servers {
         payloads
     }
 
+    fn stream(&self, name: &str) -> Option<Stream> {
+        lock(&self.running[name].application).stream.clone()
+    }
+
     pub(super) fn has_stream(&self, name: &str) -> bool {
-        lock(&self.running[name].application).stream.is_some()
+        self.stream(name).is_some()
     }
 
     pub(super) fn takes_events(&self, name: &str) -> bool {
-        let stream = lock(&self.running[name].application).stream.clone();
-        stream.is_some_and(|it| it.publisher().try_publish(&b"probe"[..]).is_ok())
+        self.stream(name).is_some_and(|it| it.publisher().try_publish(&b"probe"[..]).is_ok())
     }
 
     /// Reports that the disk has failed to read the consumer's position, and returns that file.
     pub(super) fn fail_to_read_position(&self, name: &str) -> PathBuf {
-        let stream = lock(&self.running[name].application).stream.clone().expect("the replica is open");
+        let stream = self.stream(name).expect("the replica is open");
         let path = stream.directory().join("consumers").join(CONSUMER).join("position");
         let error = Error::Io { action: "read", path: path.clone(), error: Errno::IO.into() };
         stream.report_damage(error.damage().expect("a failed read counts as damage"));
@@ -318,7 +373,7 @@ impl Servers {
 
     /// Has the leader commit events one after the other, and returns the longest that one took.
     pub(super) async fn publish_in_series(&mut self, events: usize) -> Duration {
-        let leader = &self.running[&self.leader().expect("a server leads")];
+        let leader = &self.running[&self.expect_leader()];
         let publisher = lock(&leader.application).stream.as_ref().expect("it leads").publisher();
         self.published += 1;
         publish(publisher, self.published, events, Arc::clone(&self.model)).await.expect("all are committed")
@@ -383,8 +438,7 @@ impl Servers {
 
     /// Ends all faults. Then all servers must vote, take events, and have the same events and consumer.
     pub(super) async fn heal(&mut self) {
-        self.network.weather.send_replace(Weather::default());
-        self.running.values().for_each(|it| _ = it.machine.disk.send_replace(Disk::Healthy));
+        self.end_faults();
         let before = lock(&self.model).acknowledged;
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
@@ -424,7 +478,7 @@ impl Servers {
     }
 
     pub(super) async fn stop(&mut self) {
-        self.running.keys().cloned().collect::<Vec<_>>().iter().for_each(|name| drop(self.crash(name)));
+        self.crash_all();
         while !(self.clients.is_empty() && self.stopping.is_empty()) {
             self.tick().await;
         }

@@ -49,8 +49,7 @@ fn simulate_here(seed: u64, scenario: impl AsyncFn(&mut Servers)) {
         let mut order = PEERS;
         fastrand::shuffle(&mut order);
         for name in order {
-            let disk = servers.empty_disk();
-            servers.start(name, &PEERS, disk);
+            servers.start_empty(name);
             servers.work(millis(0..500)).await;
         }
         servers.heal().await;
@@ -61,6 +60,11 @@ fn simulate_here(seed: u64, scenario: impl AsyncFn(&mut Servers)) {
         assert!(model.reads > 0, "no read was checked");
         println!("{} events, {} reads, leaders {:?}", model.acknowledged, model.reads, model.leaders);
     });
+}
+
+/// Returns the two other servers.
+fn peers_of(server: &str) -> Vec<&'static str> {
+    PEERS.into_iter().filter(|name| *name != server).collect()
 }
 
 fn millis(range: Range<u64>) -> Duration {
@@ -99,31 +103,26 @@ async fn disturb(servers: &mut Servers) {
     let weather = servers.network.weather.clone();
     let fault = fastrand::u8(..12);
     println!("fault {fault} at `{name}`");
-    let disk = servers.running[&name].machine.disk.clone();
+
     match fault {
         0 => isolate(servers, &name, fastrand::u8(1..=3)),
         1 => weather.send_modify(|it| _ = it.cut.insert((name, victim(servers)))),
         2 => weather.send_modify(|it| it.max_delay_millis = fastrand::u64(..250)),
         3 => weather.send_modify(|it| it.loss = fastrand::f64() / 20.0),
-        4 => _ = disk.send_replace([Disk::Slow, Disk::Hung, Disk::Failing][fastrand::usize(..3)]),
+        4 => servers.set_disk(&name, [Disk::Slow, Disk::Hung, Disk::Failing][fastrand::usize(..3)]),
         5 => servers.running[&name].replication.ask_to_lead(Duration::from_secs(1)),
         6 | 7 => {
             let image = servers.crash(&name);
             servers.work(millis(0..2500)).await;
-            servers.start(&name, &PEERS, image);
+            servers.start(&name, image);
         }
         8 => {
-            let names: Vec<_> = servers.running.keys().cloned().collect();
-            let images: Vec<_> = names.iter().map(|name| servers.crash(name)).collect();
-            for (name, image) in names.iter().zip(images) {
-                servers.start(name, &PEERS, image);
+            for (name, image) in servers.crash_all() {
+                servers.start(&name, image);
                 servers.work(millis(0..700)).await;
             }
         }
-        _ => {
-            weather.send_replace(Default::default());
-            servers.running.values().for_each(|it| _ = it.machine.disk.send_replace(Disk::Healthy));
-        }
+        _ => servers.end_faults(),
     }
     servers.work(millis(0..1500)).await;
 }
@@ -159,7 +158,7 @@ fn a_server_with_an_empty_restored_or_cloned_disk_votes_again_only_once_it_has_c
     simulate(0..1, async |servers| {
         for accident in ["empty", "restored", "rolled back", "cloned"] {
             let name = victim(servers);
-            let other = PEERS.into_iter().find(|it| *it != name).expect("there are three");
+            let other = peers_of(&name)[0];
             let mut image = match accident {
                 "empty" => servers.empty_disk(),
                 "cloned" => servers.image_of(other),
@@ -174,9 +173,9 @@ fn a_server_with_an_empty_restored_or_cloned_disk_votes_again_only_once_it_has_c
             isolate(servers, other, 3);
             servers.work(millis(1500..2500)).await;
             servers.crash(&name);
-            let third = PEERS.into_iter().find(|it| *it != name && *it != other).expect("there are three");
-            servers.network.weather.send_replace(Default::default());
-            servers.start(&name, &PEERS, image);
+            let third = peers_of(&name)[1];
+            servers.mend_network();
+            servers.start(&name, image);
             isolate(servers, third, 3);
             servers.work(millis(2000..4000)).await;
             servers.heal().await;
@@ -187,8 +186,7 @@ fn a_server_with_an_empty_restored_or_cloned_disk_votes_again_only_once_it_has_c
 #[test]
 fn servers_are_added_removed_and_renamed_during_faults() {
     simulate(0..1, async |servers| {
-        let disk = servers.empty_disk();
-        servers.start("d", &["a"], disk);
+        servers.join_empty("d", &["a"]);
         for _ in 0..4 {
             disturb(servers).await;
         }
@@ -197,7 +195,7 @@ fn servers_are_added_removed_and_renamed_during_faults() {
         remove(servers, "a", "b").await;
         servers.heal().await;
         let image = servers.crash("b");
-        servers.start("e", &["c"], image);
+        servers.start_among("e", &["c"], image);
     });
 }
 
@@ -205,9 +203,9 @@ fn servers_are_added_removed_and_renamed_during_faults() {
 fn the_loss_of_a_machine_a_hung_disk_and_a_failing_disk_move_the_leadership() {
     simulate(0..1, async |servers| {
         for (disk, limit_millis) in [(None, 1000), (Some(Disk::Failing), 1000), (Some(Disk::Hung), 5000)] {
-            let name = servers.leader().expect("it has healed");
+            let name = servers.expect_leader();
             match disk {
-                Some(disk) => _ = servers.running[&name].machine.disk.send_replace(disk),
+                Some(disk) => servers.set_disk(&name, disk),
                 None => isolate(servers, &name, 3),
             }
             servers.work(Duration::from_millis(limit_millis)).await;
@@ -221,9 +219,9 @@ fn the_loss_of_a_machine_a_hung_disk_and_a_failing_disk_move_the_leadership() {
 fn with_few_cores_a_follower_syncs_less_often_and_steps_in_when_the_other_one_stalls() {
     const EVENTS: usize = 300;
     simulate(0..2, async |servers| {
-        let leader = servers.leader().expect("a server leads");
-        let followers = || PEERS.into_iter().filter(|name| *name != leader);
-        let machines: Vec<_> = followers().map(|name| servers.running[name].machine.clone()).collect();
+        let leader = servers.expect_leader();
+        let machines: Vec<_> =
+            peers_of(&leader).into_iter().map(|name| servers.running[name].machine.clone()).collect();
         let writes = || machines.iter().map(|it| it.writes.load(Ordering::Relaxed)).sum::<usize>();
         let before = writes();
         servers.publish_in_series(EVENTS).await;
@@ -248,19 +246,14 @@ fn a_handover_takes_one_term_although_messages_and_syncs_are_delayed() {
     simulate(0..1, async |servers| {
         servers.network.weather.send_modify(|it| it.max_delay_millis = 30);
         for round in 0..testkit::scaled(20) {
-            let leader = servers.leader().expect("a server leads");
-            let term = servers.running[&leader].replication.status().epoch;
-            let others: Vec<_> = PEERS.into_iter().filter(|name| *name != leader).collect();
-            let next = others[fastrand::usize(..2)];
-            servers.running[next].machine.disk.send_replace(if round % 2 == 0 {
-                Disk::Slow
-            } else {
-                Disk::Healthy
-            });
+            let leader = servers.expect_leader();
+            let term = servers.status(&leader).epoch;
+            let next = peers_of(&leader)[fastrand::usize(..2)];
+            servers.set_disk(next, if round % 2 == 0 { Disk::Slow } else { Disk::Healthy });
             servers.running[next].replication.ask_to_lead(Duration::from_secs(2));
             servers.rest(Duration::from_secs(2)).await;
-            servers.running[next].machine.disk.send_replace(Disk::Healthy);
-            let status = servers.running[next].replication.status();
+            servers.set_disk(next, Disk::Healthy);
+            let status = servers.status(next);
             assert_eq!((status.role, status.epoch), (Role::Leader, term + 1));
         }
     });
@@ -269,20 +262,19 @@ fn a_handover_takes_one_term_although_messages_and_syncs_are_delayed() {
 #[test]
 fn a_failover_takes_one_term_although_a_survivor_needs_most_of_a_second_for_each_sync() {
     simulate(0..2, async |servers| {
-        let leader = servers.leader().expect("a server leads");
-        let slow = PEERS.into_iter().filter(|name| *name != leader).nth(fastrand::usize(..2));
-        servers.running[slow.expect("there are two")].machine.disk.send_replace(Disk::Crawling);
+        let leader = servers.expect_leader();
+        servers.set_disk(peers_of(&leader)[fastrand::usize(..2)], Disk::Crawling);
         servers.work(Duration::from_secs(2)).await;
-        let term = servers.running[&leader].replication.status().epoch;
+        let term = servers.status(&leader).epoch;
         let image = servers.crash(&leader);
         // The election and the first commit take several slow syncs each.
         let deadline = tokio::time::Instant::now() + Duration::from_secs(600);
         while servers.leader().is_none() && tokio::time::Instant::now() < deadline {
             servers.rest(Duration::from_secs(9)).await;
         }
-        let next = servers.leader().expect("a survivor leads");
-        assert_eq!(servers.running[&next].replication.status().epoch, term + 1);
-        servers.start(&leader, &PEERS, image);
+        let next = servers.expect_leader();
+        assert_eq!(servers.status(&next).epoch, term + 1);
+        servers.start(&leader, image);
     });
 }
 
@@ -290,8 +282,7 @@ fn a_failover_takes_one_term_although_a_survivor_needs_most_of_a_second_for_each
 fn restarted_servers_that_reach_no_majority_vote_for_one_that_does() {
     simulate(0..1, async |servers| {
         for name in ["d", "e"] {
-            let disk = servers.empty_disk();
-            servers.start(name, &PEERS, disk);
+            servers.start_empty(name);
         }
         servers.heal().await;
         // The logs become equal, so that any server can win.
@@ -302,12 +293,12 @@ fn restarted_servers_that_reach_no_majority_vote_for_one_that_does() {
             weather.cut.insert(("c".to_owned(), "b".to_owned()));
         });
         for (name, image) in images.by_ref().take(3) {
-            servers.start(name, &PEERS, image);
+            servers.start(name, image);
         }
         servers.rest(Duration::from_secs(4)).await;
         assert_eq!(servers.leader().as_deref(), Some("a"));
         for (name, image) in images {
-            servers.start(name, &PEERS, image);
+            servers.start(name, image);
         }
     });
 }
@@ -315,8 +306,8 @@ fn restarted_servers_that_reach_no_majority_vote_for_one_that_does() {
 #[test]
 fn a_late_handover_gets_no_vote_from_the_follower_of_a_newer_leader() {
     simulate(0..1, async |servers| {
-        let leader = servers.leader().expect("a server leads");
-        let follower = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
+        let leader = servers.expect_leader();
+        let follower = peers_of(&leader)[0];
         let node = &servers.running[follower].node;
         let replica = node.replica(&Key::LIST).expect("it has the list");
         let last = Some(Id { term: u64::MAX, leader: 0, index: 0 });
@@ -335,9 +326,9 @@ fn a_late_handover_gets_no_vote_from_the_follower_of_a_newer_leader() {
 #[test]
 fn a_former_leader_catches_up_although_an_append_to_a_hung_disk_was_in_flight() {
     simulate(0..1, async |servers| {
-        let leader = servers.leader().expect("a server leads");
-        let others: Vec<_> = PEERS.into_iter().filter(|name| *name != leader).collect();
-        servers.running[others[0]].machine.disk.send_replace(Disk::Hung);
+        let leader = servers.expect_leader();
+        let others = peers_of(&leader);
+        servers.set_disk(others[0], Disk::Hung);
         servers.work(Duration::from_millis(200)).await;
         servers.running[others[1]].replication.ask_to_lead(Duration::from_secs(2));
         // The append times out after the handover.
@@ -351,45 +342,39 @@ fn an_emptied_server_that_names_only_itself_rejoins_its_cluster() {
     simulate(0..1, async |servers| {
         servers.crash("a");
         servers.work(Duration::from_secs(2)).await;
-        let disk = servers.empty_disk();
-        servers.start("a", &[], disk);
+        servers.join_empty("a", &[]);
     });
 }
 
 #[test]
 fn a_second_cluster_and_a_second_recovery_take_no_events_once_they_meet_the_first() {
     simulate(0..1, async |servers| {
-        let problem = |servers: &Servers, name: &str| servers.running[name].replication.status().problem;
         servers.is_split = true;
         servers.crash("a");
-        let disk = servers.empty_disk();
-        servers.start("a", &[], disk);
+        servers.join_empty("a", &[]);
         isolate(servers, "a", 3);
         servers.rest(Duration::from_secs(3)).await;
-        assert_eq!(
-            (servers.running["a"].replication.status().role, problem(servers, "a")),
-            (Role::Leader, None)
-        );
-        servers.network.weather.send_replace(Default::default());
+        assert_eq!((servers.status("a").role, servers.status("a").problem), (Role::Leader, None));
+        servers.mend_network();
         servers.rest(Duration::from_secs(5)).await;
-        assert!(problem(servers, "a").is_some_and(|it| it.contains("belongs to another cluster")));
+        assert!(servers.status("a").problem.is_some_and(|it| it.contains("belongs to another cluster")));
         assert!(!servers.takes_events("a") && servers.takes_events(&servers.leader_among(&["b", "c"])));
-        assert!(servers.running["a"].node.recover(None).await.expect("it is harmless").is_empty());
+        assert!(servers.node("a").recover(None).await.expect("it is harmless").is_empty());
 
         servers.crash("a");
         isolate(servers, "b", 3);
         servers.rest(Duration::from_secs(3)).await;
         for name in ["b", "c"] {
-            servers.running[name].node.recover(None).await.expect("recovered");
+            servers.node(name).recover(None).await.expect("recovered");
         }
         servers.rest(Duration::from_secs(1)).await;
-        servers.network.weather.send_replace(Default::default());
+        servers.mend_network();
         servers.rest(Duration::from_secs(5)).await;
         for name in ["b", "c"] {
-            assert!(problem(servers, name).is_some_and(|it| it.contains("recovered separately")));
+            assert!(servers.status(name).problem.is_some_and(|it| it.contains("recovered separately")));
             assert!(!servers.takes_events(name));
         }
-        assert_eq!(servers.running["b"].node.recover(None).await.expect("recovered").len(), 2);
+        assert_eq!(servers.node("b").recover(None).await.expect("recovered").len(), 2);
         servers.rest(Duration::from_secs(3)).await;
         servers.is_split = false;
     });
@@ -405,8 +390,7 @@ fn the_list_has_changed_its_voters_when_a_pipeline_shows_the_change() {
                 servers.running[seed].node.check_leave().await.is_err(),
                 "one of two voters would remain"
             );
-            let disk = servers.empty_disk();
-            servers.start(new, &[seed], disk);
+            servers.join_empty(new, &[seed]);
             remove(servers, old, seed).await;
             let names: Vec<_> = servers.running.keys().cloned().collect();
             for turn in 0.. {
@@ -425,15 +409,16 @@ fn the_list_has_changed_its_voters_when_a_pipeline_shows_the_change() {
 fn a_survivor_recovers_alone_and_new_servers_join_it() {
     simulate(0..1, async |servers| {
         let survivor = victim(servers);
-        let lost = || PEERS.into_iter().filter(|it| *it != survivor);
-        lost().for_each(|name| drop(servers.crash(name)));
-        for name in lost() {
-            let disk = servers.empty_disk();
-            servers.start(name, &PEERS, disk);
+        let lost = peers_of(&survivor);
+        for name in &lost {
+            servers.crash(name);
+        }
+        for name in &lost {
+            servers.start_empty(name);
         }
         servers.work(Duration::from_secs(4)).await;
         assert_eq!(servers.leader(), None, "empty disks don't make a majority");
-        let node = servers.running[lost().next().expect("two are lost")].node.clone();
+        let node = servers.node(lost[0]);
         let recovered = node.recover(None).await.expect("recovered");
         assert_eq!(recovered.iter().map(|it| &it.node).collect::<Vec<_>>(), [&survivor; 2]);
     });
@@ -444,8 +429,8 @@ fn a_recovery_keeps_an_intact_consumer_that_the_disk_once_failed_to_read() {
     simulate(0..1, async |servers| {
         servers.work(Duration::from_secs(3)).await;
         servers.rest(Duration::from_secs(2)).await;
-        let survivor = servers.leader().expect("a server leads");
-        let lost: Vec<_> = PEERS.into_iter().filter(|name| *name != survivor).map(str::to_owned).collect();
+        let survivor = servers.expect_leader();
+        let lost: Vec<_> = peers_of(&survivor).into_iter().map(str::to_owned).collect();
         for name in &lost {
             servers.crash(name);
         }
@@ -454,12 +439,11 @@ fn a_recovery_keeps_an_intact_consumer_that_the_disk_once_failed_to_read() {
         let position = servers.fail_to_read_position(&survivor);
         assert!(position.exists(), "the consumer has run");
         servers.rest(Duration::from_secs(4)).await;
-        let node = servers.running[&survivor].node.clone();
+        let node = servers.node(&survivor);
         node.recover(Some(&lost[..])).await.expect("recovered");
         assert!(position.exists(), "the consumer was moved aside");
         for name in &lost {
-            let disk = servers.empty_disk();
-            servers.start(name, &PEERS, disk);
+            servers.start_empty(name);
         }
     });
 }
@@ -467,24 +451,22 @@ fn a_recovery_keeps_an_intact_consumer_that_the_disk_once_failed_to_read() {
 #[test]
 fn a_recovery_continues_from_the_survivor_with_all_events_although_its_checkpoints_are_damaged() {
     simulate(0..1, async |servers| {
-        let lost = servers.leader().expect("a server leads");
-        let others: Vec<_> = PEERS.into_iter().filter(|name| *name != lost).collect();
+        let lost = servers.expect_leader();
+        let others = peers_of(&lost);
         let behind = servers.crash(others[0]);
         servers.work(Duration::from_secs(2)).await;
         servers.rest(Duration::from_secs(2)).await;
         servers.crash(&lost);
         let damaged = servers.crash(others[1]);
-        damaged.damage(LIST_CHECKPOINT);
-        damaged.damage("orders/raft/checkpoint");
-        servers.start(others[0], &PEERS, behind);
-        servers.start(others[1], &PEERS, damaged);
+        damaged.damage_checkpoints();
+        servers.start(others[0], behind);
+        servers.start(others[1], damaged);
         servers.rest(Duration::from_secs(2)).await;
-        let node = servers.running[others[0]].node.clone();
+        let node = servers.node(others[0]);
         let recovered = node.recover(Some(std::slice::from_ref(&lost))).await.expect("recovered");
         let stream = recovered.iter().find(|it| it.name == key().name).expect("it had no leader");
         assert_eq!(stream.node, others[1]);
-        let disk = servers.empty_disk();
-        servers.start(&lost, &PEERS, disk);
+        servers.start_empty(&lost);
     });
 }
 
@@ -496,9 +478,9 @@ fn a_lost_server_does_not_undo_a_recovery_from_a_survivor_with_damaged_checkpoin
             servers.rest(Duration::from_secs(2)).await;
             let lost = ["b", "c"].map(|name| (name, servers.crash(name)));
             servers.rest(Duration::from_secs(2)).await;
-            servers.running["a"].node.recover(None).await.expect("recovered");
+            servers.node("a").recover(None).await.expect("recovered");
             for (name, image) in lost {
-                servers.start(name, &PEERS, image);
+                servers.start(name, image);
             }
             servers.heal().await;
         }
@@ -506,44 +488,41 @@ fn a_lost_server_does_not_undo_a_recovery_from_a_survivor_with_damaged_checkpoin
         let comeback = servers.crash("b");
         servers.crash("c");
         let damaged = servers.crash("a");
-        damaged.damage(LIST_CHECKPOINT);
-        damaged.damage("orders/raft/checkpoint");
+        damaged.damage_checkpoints();
         // The survivor has forgotten its terms, so it may lead in one that has had a leader.
         servers.is_split = true;
-        servers.start("a", &PEERS, damaged);
+        servers.start("a", damaged);
         servers.rest(Duration::from_secs(2)).await;
-        servers.running["a"].node.recover(None).await.expect("recovered");
+        servers.node("a").recover(None).await.expect("recovered");
         servers.work(Duration::from_secs(1)).await;
-        let history =
-            |servers: &Servers| servers.running["a"].node.replica(&key()).expect("it is open").history();
-        let recovered = history(servers);
 
-        servers.start("b", &PEERS, comeback);
-        let disk = servers.empty_disk();
-        servers.start("c", &PEERS, disk);
+        let recovered = servers.history("a");
+
+        servers.start("b", comeback);
+        servers.start_empty("c");
         servers.heal().await;
-        assert_eq!(history(servers), recovered);
+        assert_eq!(servers.history("a"), recovered);
     });
 }
 
 #[test]
 fn a_recovery_does_not_pass_over_a_survivor_that_has_not_started_its_replica() {
     simulate(0..1, async |servers| {
-        let lost = servers.leader().expect("a server leads");
-        let others: Vec<_> = PEERS.into_iter().filter(|name| *name != lost).collect();
+        let lost = servers.expect_leader();
+        let others = peers_of(&lost);
         let behind = servers.crash(others[0]);
         servers.work(Duration::from_secs(1)).await;
         let lost_image = servers.crash(&lost);
         servers.stop_replica(others[1]);
         servers.rest(Duration::from_secs(2)).await;
-        servers.start(others[0], &PEERS, behind);
+        servers.start(others[0], behind);
         servers.rest(Duration::from_secs(2)).await;
-        let node = servers.running[others[0]].node.clone();
+        let node = servers.node(others[0]);
         let error = node.recover(Some(std::slice::from_ref(&lost))).await.expect_err("it would drop events");
         assert!(error.to_string().contains(&format!("`{}` can't open", others[1])), "{error}");
         let ahead = servers.crash(others[1]);
-        servers.start(others[1], &PEERS, ahead);
-        servers.start(&lost, &PEERS, lost_image);
+        servers.start(others[1], ahead);
+        servers.start(&lost, lost_image);
     });
 }
 
@@ -553,27 +532,25 @@ fn the_list_keeps_its_events_although_its_checkpoint_is_damaged_on_all_servers()
         servers.rest(Duration::from_secs(2)).await;
         for (name, image) in PEERS.map(|name| (name, servers.crash(name))) {
             image.damage(LIST_CHECKPOINT);
-            servers.start(name, &PEERS, image);
+            servers.start(name, image);
         }
         servers.heal().await;
         let node = &servers.running["a"].node;
         assert!(node.founding(&key()).await.expect("the list has a leader").is_some());
         // A new replica follows only the streams of its list's cluster.
         servers.crash("a");
-        let disk = servers.empty_disk();
-        servers.start("a", &PEERS, disk);
+        servers.start_empty("a");
     });
 }
 
 #[test]
 fn requests_to_resolve_that_a_hung_disk_has_held_up_replace_no_history() {
     simulate(0..1, async |servers| {
-        let leader = servers.leader().expect("a server leads");
-        let follower = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
-        let history =
-            |servers: &Servers| servers.running[follower].node.replica(&key()).expect("it is open").history();
-        let before = history(servers);
-        servers.running[follower].machine.disk.send_replace(Disk::Hung);
+        let leader = servers.expect_leader();
+        let follower = peers_of(&leader)[0];
+
+        let before = servers.history(follower);
+        servers.set_disk(follower, Disk::Hung);
         // The replica hangs while it closes for the first request, so it doesn't read the second.
         for _ in 0..2 {
             servers.running[follower].replication.ask_to_resolve();
@@ -581,7 +558,7 @@ fn requests_to_resolve_that_a_hung_disk_has_held_up_replace_no_history() {
         }
         servers.rest(Duration::from_secs(60)).await;
         servers.heal().await;
-        assert_eq!(history(servers), before);
+        assert_eq!(servers.history(follower), before);
     });
 }
 
@@ -590,15 +567,15 @@ fn a_replica_that_catches_up_keeps_a_saved_state_that_has_not_changed() {
     simulate(0..1, async |servers| {
         servers.work(Duration::from_secs(3)).await;
         servers.rest(Duration::from_secs(3)).await;
-        let leader = servers.leader().expect("a server leads");
-        let behind = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
+        let leader = servers.expect_leader();
+        let behind = peers_of(&leader)[0];
         let saved = consumer_of(&servers.running[behind]).expect("the replica is open");
         assert!(saved.iter().any(|(name, ..)| name == CONSUMER), "the consumer has saved a state");
         let image = servers.crash(behind);
         // The consumer stays idle, and the leader purges the entries that the absent replica lacks.
         servers.publish_in_series(3).await;
         servers.rest(Duration::from_secs(10)).await;
-        servers.start(behind, &PEERS, image);
+        servers.start(behind, image);
         servers.rest(Duration::from_secs(5)).await;
         assert_eq!(servers.events(behind), servers.events(&leader));
         assert_eq!(consumer_of(&servers.running[behind]), consumer_of(&servers.running[&leader]));
@@ -608,15 +585,15 @@ fn a_replica_that_catches_up_keeps_a_saved_state_that_has_not_changed() {
 #[test]
 fn a_replica_catches_up_from_the_next_leader_if_the_disk_of_the_first_hangs() {
     simulate(0..1, async |servers| {
-        let leader = servers.leader().expect("a server leads");
-        let behind = PEERS.into_iter().find(|name| *name != leader).expect("there are three");
+        let leader = servers.expect_leader();
+        let behind = peers_of(&leader)[0];
         let image = servers.crash(behind);
         // The leader purges the entries that the absent replica lacks.
         servers.work(Duration::from_secs(5)).await;
-        servers.start(behind, &PEERS, image);
+        servers.start(behind, image);
         // Each step of the catch-up then lasts for many ticks.
-        servers.running[behind].machine.disk.send_replace(Disk::Crawling);
-        let node = servers.running[behind].node.clone();
+        servers.set_disk(behind, Disk::Crawling);
+        let node = servers.node(behind);
         let is_installing =
             || node.replica(&key()).is_ok_and(|it| it.machine.state().copying_up_to.is_some());
         let deadline = tokio::time::Instant::now() + Duration::from_secs(120);
@@ -624,8 +601,8 @@ fn a_replica_catches_up_from_the_next_leader_if_the_disk_of_the_first_hangs() {
             assert!(tokio::time::Instant::now() < deadline, "the replica gets no snapshot");
             servers.rest(Duration::from_millis(1)).await;
         }
-        servers.running[&leader].machine.disk.send_replace(Disk::Hung);
-        servers.running[behind].machine.disk.send_replace(Disk::Healthy);
+        servers.set_disk(&leader, Disk::Hung);
+        servers.set_disk(behind, Disk::Healthy);
         while servers.leader().is_none_or(|next| next == leader) {
             assert!(tokio::time::Instant::now() < deadline, "the two healthy servers commit nothing");
             servers.work(Duration::from_millis(200)).await;
@@ -636,17 +613,16 @@ fn a_replica_catches_up_from_the_next_leader_if_the_disk_of_the_first_hangs() {
 #[test]
 fn a_leader_whose_connections_break_has_no_lease_left() {
     simulate(0..1, async |servers| {
-        let leader = servers.leader().expect("a server leads");
+        let leader = servers.expect_leader();
         // Each commit renews the lease.
         servers.publish_in_series(2).await;
-        let standbys = PEERS.into_iter().filter(|name| *name != leader);
-        let images: Vec<_> = standbys.map(|name| (name, servers.crash(name))).collect();
+        let images: Vec<_> = peers_of(&leader).into_iter().map(|name| (name, servers.crash(name))).collect();
         servers.rest(Duration::from_millis(1)).await;
         let replica = servers.running[&leader].node.replica(&key()).expect("it is open");
         assert!(replica.confirm_lead().await.is_err(), "the others could have elected a leader by now");
         drop(replica);
         for (name, image) in images {
-            servers.start(name, &PEERS, image);
+            servers.start(name, image);
         }
     });
 }

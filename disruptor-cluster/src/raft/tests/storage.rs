@@ -51,6 +51,29 @@ impl TestNode {
     }
 }
 
+#[track_caller]
+fn open(replica_directory: &ReplicaDirectory) -> Store {
+    replica_directory.open(Repair::Nothing, &mut drop).expect("opened")
+}
+
+/// Opens and closes a replica, and returns its id.
+#[track_caller]
+fn open_once(replica_directory: &ReplicaDirectory) -> u64 {
+    let store = open(replica_directory);
+    let replica = store.replica;
+    store.close(|| ());
+    replica
+}
+
+/// Returns an entry with two events of one byte each.
+fn entry(index: u64, first: i64, bytes: &[u8]) -> StoredEntry {
+    let batch = Batch::from_lengths(first, &[1, 1], bytes).expect("the lengths are right");
+    StoredEntry {
+        id: Id { term: 1, leader: 1, index },
+        content: Content::Change(Change::Events(Events(Arc::new(batch)))),
+    }
+}
+
 struct Builder(Arc<Node>);
 
 type Guard = (Store, tempfile::TempDir);
@@ -61,7 +84,7 @@ impl StoreBuilder<Types, Log, Machine, Guard> for Builder {
         let storage = Arc::clone(&self.0.storage);
         let replica_directory =
             ReplicaDirectory::new(storage, Key::new("stream", 1), directory.path().join("stream"), options());
-        let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+        let store = open(&replica_directory);
         let machine = store.machine.clone();
         Ok(((store, directory), machine.log.clone(), machine))
     }
@@ -77,13 +100,13 @@ async fn the_storage_passes_the_suite_of_openraft() {
 async fn a_founder_that_stops_before_its_first_entry_has_no_history() {
     let node = TestNode::start();
     let replica_directory = node.replica_directory("stream");
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+    let store = open(&replica_directory);
     let history = HistoryId::begin(1, 0);
     assert_eq!(store.machine.log.adopt_with_first_entry(history), history);
     assert!(store.machine.log.state().writing_since.is_none());
     store.close(|| ());
 
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+    let store = open(&replica_directory);
     assert_eq!(store.machine.log.state().history, None);
     assert_eq!(store.past, Past::Nothing);
     store.close(|| ());
@@ -93,9 +116,7 @@ async fn a_founder_that_stops_before_its_first_entry_has_no_history() {
 async fn an_interrupted_restart_keeps_the_replicas_id() {
     let node = TestNode::start();
     let replica_directory = node.replica_directory("stream");
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
-    let replica = store.replica;
-    store.close(|| ());
+    let replica = open_once(&replica_directory);
     replica_directory.open(Repair::ReplaceStream(7), &mut drop).expect("restarted").close(|| ());
 
     fs::write(node.directory.path().join("stream.aside-9000000000.tar.gz"), b"").expect("written");
@@ -128,12 +149,10 @@ async fn an_interrupted_restart_keeps_the_replicas_id() {
 async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
     let node = TestNode::start();
     let replica_directory = node.replica_directory("stream");
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
-    let replica = store.replica;
-    store.close(|| ());
+    let replica = open_once(&replica_directory);
 
     // The marker tells this log from a new one with the same name.
-    let log = replica_directory.raft_directory().join(log_name(replica));
+    let log = replica_directory.log_directory(replica);
     fs::write(log.join("marker"), b"").expect("written");
     let next = replica_directory.raft_directory().join("next");
     let checkpoint = replica_directory.checkpoint_path();
@@ -149,7 +168,7 @@ async fn a_half_restarted_replica_that_is_moved_back_keeps_its_log() {
         }
         fs::rename(&log, next.join("raft").join(log_name(replica))).expect("moved");
 
-        let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+        let store = open(&replica_directory);
         assert_eq!(store.replica, replica, "the prepared checkpoint is {state}");
         assert!(log.join("marker").exists(), "the prepared checkpoint is {state}");
         assert!(!next.exists());
@@ -165,15 +184,12 @@ fn obstruct(path: &Path) {
 
 /// Creates a replica that has the events 0 and 1 only in the log of a former id. Returns that log.
 fn write_former_log(replica_directory: &ReplicaDirectory) -> PathBuf {
-    replica_directory.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
+    open_once(replica_directory);
     // No replica draws the id 0.
-    let log = replica_directory.raft_directory().join(log_name(0));
+    let log = replica_directory.log_directory(0);
     let (mut wal, _) =
         Wal::open(&log, 0, 0, &replica_directory.storage.open_logs, |_, _| ()).expect("created");
-    let batch = Batch::from_lengths(0, &[1, 1], b"ab").expect("the lengths are right");
-    let content = Content::Change(Change::Events(Events(Arc::new(batch))));
-    let entry = StoredEntry { id: Id { term: 1, leader: 1, index: 1 }, content };
-    wal.write(&[Record::Entry(entry)]).expect("written");
+    wal.write(&[Record::Entry(entry(1, 0, b"ab"))]).expect("written");
     wal.suspend().expect("suspended");
     log
 }
@@ -182,17 +198,11 @@ fn write_former_log(replica_directory: &ReplicaDirectory) -> PathBuf {
 async fn events_that_a_leader_replaces_are_kept_until_retention_passes_them() {
     let node = TestNode::start();
     let replica_directory = node.replica_directory("stream");
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
-    let id = |index| Id { term: 1, leader: 1, index };
-    let entry = |index, first, bytes: &[u8]| {
-        let batch = Batch::from_lengths(first, &[1, 1], bytes).expect("the lengths are right");
-        StoredEntry { id: id(index), content: Content::Change(Change::Events(Events(Arc::new(batch)))) }
-            .into()
-    };
+    let store = open(&replica_directory);
     let mut log = store.machine.log.clone();
     let entries = [entry(0, 0, b"ab"), entry(1, 2, b"cd"), entry(2, 4, b"ef")];
-    log.append(entries, IOFlushed::noop()).await.expect("appended");
-    log.truncate_after(Some(id(0).into())).await.expect("truncated");
+    log.append(entries.map(Into::into), IOFlushed::noop()).await.expect("appended");
+    log.truncate_after(Some(Id { term: 1, leader: 1, index: 0 }.into())).await.expect("truncated");
 
     let journals = || {
         let paths = fs::read_dir(replica_directory.raft_directory())
@@ -227,7 +237,7 @@ async fn only_damage_makes_a_former_log_count_as_lost() {
     let log = write_former_log(&replica_directory);
     let files: Vec<_> = fs::read_dir(&log).expect("listed").map(|it| it.expect("listed").path()).collect();
     let salvaged_end = || {
-        let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+        let store = open(&replica_directory);
         let end = store.salvaged_end.map(|it| it.next);
         store.close(|| ());
         end
@@ -268,7 +278,7 @@ async fn no_history_begins_without_the_events_that_the_opening_has_found() {
     let node = TestNode::start();
     let replica_directory = Arc::new(node.replica_directory("stream"));
     let log = write_former_log(&replica_directory);
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+    let store = open(&replica_directory);
     fs::remove_dir_all(&log).expect("removed");
     let history = HistoryId::begin(1, 1);
     store.seed(&replica_directory, history, 1, "a").await.expect_err("events are missing");
@@ -276,7 +286,7 @@ async fn no_history_begins_without_the_events_that_the_opening_has_found() {
     store.close(|| ());
 
     // A lasting loss doesn't block the next attempt.
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+    let store = open(&replica_directory);
     store.seed(&replica_directory, history, 1, "a").await.expect("begun");
     store.close(|| ());
 }
@@ -285,7 +295,7 @@ async fn no_history_begins_without_the_events_that_the_opening_has_found() {
 async fn a_file_that_cannot_be_examined_does_not_count_as_missing() {
     let node = TestNode::start();
     let replica_directory = node.replica_directory("stream");
-    replica_directory.open(Repair::Nothing, &mut drop).expect("opened").close(|| ());
+    open_once(&replica_directory);
 
     let next = replica_directory.raft_directory().join("next");
     obstruct(&next);
@@ -318,9 +328,9 @@ async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
     let node = TestNode::start();
     for (number, harm) in harms.into_iter().enumerate() {
         let replica_directory = node.replica_directory(&number.to_string());
-        let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+        let store = open(&replica_directory);
         let end = store.machine.log.wal().write(&[Record::Truncate(None)]).expect("written");
-        let log = replica_directory.raft_directory().join(log_name(store.replica));
+        let log = replica_directory.log_directory(store.replica);
         assert_eq!(find_damage(&log, end).expect("read"), None, "an intact log needn't be suspended");
         assert!(!replica_directory.scrub(&store.machine, &mut drop).expect("checked"));
 
@@ -345,13 +355,12 @@ async fn a_scrub_finds_damage_in_a_log_that_is_being_written() {
 async fn a_scrub_removes_a_damaged_spare_segment_and_the_replica_keeps_its_vote() {
     let node = TestNode::start();
     let replica_directory = node.replica_directory("stream");
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
+    let store = open(&replica_directory);
     let replica = store.replica;
     let write = || store.machine.log.wal().write(&[Record::Truncate(None)]).expect("written");
     let end = write();
     store.machine.log.wal().suspend().expect("suspended");
-    let spare =
-        replica_directory.raft_directory().join(log_name(replica)).join("00000000000000000002.segment");
+    let spare = replica_directory.log_directory(replica).join("00000000000000000002.segment");
     fs::write(&spare, [7; 8192]).expect("damaged");
 
     let mut lines = Vec::new();
@@ -359,7 +368,5 @@ async fn a_scrub_removes_a_damaged_spare_segment_and_the_replica_keeps_its_vote(
     assert!(lines.concat().contains("02.segment was damaged"), "{lines:?}");
     assert_eq!(write(), end + 1);
     store.close(|| ());
-    let store = replica_directory.open(Repair::Nothing, &mut drop).expect("opened");
-    assert_eq!(store.replica, replica);
-    store.close(|| ());
+    assert_eq!(open_once(&replica_directory), replica);
 }
