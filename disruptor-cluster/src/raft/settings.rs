@@ -109,7 +109,20 @@ impl RaftSettings {
             ));
         }
         for (name, address) in &self.peers {
-            self.check_peer(name, address)?;
+            let peer = format!("{name}={address}");
+            let invalid = |remedy: &'static str| invalid_setting("peers", &peer, remedy);
+            if !is_plain_name(name) {
+                return Err(invalid("name each node with 1 to 100 ASCII letters, digits, `-` and `_`"));
+            }
+            if !is_host_and_port(address) {
+                return Err(invalid("write each node as `NAME=HOST:PORT`, such as `n1=10.0.0.1:7946`"));
+            }
+            if self.peers.values().filter(|other| *other == address).count() > 1 {
+                return Err(invalid("give each node its own address"));
+            }
+            if address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified()) {
+                return Err(invalid("give the address at which the other nodes reach this one"));
+            }
         }
         if !self.peers.contains_key(&self.node) {
             return Err(invalid_setting("node", &self.node, "use one of the names in `peers`"));
@@ -118,25 +131,6 @@ impl RaftSettings {
         let ip_addresses = self.peers.values().filter_map(|address| address.parse::<SocketAddr>().ok());
         for address in ip_addresses.chain(self.bind) {
             self.check_loopback_or_tls(address)?;
-        }
-        Ok(())
-    }
-
-    /// Checks one entry of `peers`.
-    fn check_peer(&self, name: &str, address: &str) -> Result<(), Error> {
-        let peer = format!("{name}={address}");
-        let invalid = |remedy: &'static str| invalid_setting("peers", &peer, remedy);
-        if !is_plain_name(name) {
-            return Err(invalid("name each node with 1 to 100 ASCII letters, digits, `-` and `_`"));
-        }
-        if !is_host_and_port(address) {
-            return Err(invalid("write each node as `NAME=HOST:PORT`, such as `n1=10.0.0.1:7946`"));
-        }
-        if self.peers.values().filter(|other| other.as_str() == address).count() > 1 {
-            return Err(invalid("give each node its own address"));
-        }
-        if address.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_unspecified()) {
-            return Err(invalid("give the address at which the other nodes reach this one"));
         }
         Ok(())
     }

@@ -22,7 +22,8 @@ pub fn move_aside(directory: &Path) -> io::Result<PathBuf> {
     let (parent, prefix) = parent_and_prefix(directory)?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     // The names must sort in the order of the moves, even if the clock was set back.
-    let last_move = try_moved_aside(directory)?.iter().filter_map(|path| seconds_in(path)).max();
+    let seconds_in = |path: &PathBuf| path.to_str()?.rsplit_once(INFIX)?.1.parse::<u64>().ok();
+    let last_move = try_moved_aside(directory)?.iter().filter_map(seconds_in).max();
     let mut paths =
         (now.max(last_move.unwrap_or(0))..).map(|seconds| parent.join(format!("{prefix}{seconds}")));
     let aside = paths.find(|path| !path.exists()).expect("a name is free");
@@ -80,8 +81,7 @@ pub(crate) fn is_blank(stream: &Stream) -> bool {
 /// Whether a stream has events, timers, dead letters, or a consumer other than replication's own
 /// (`REPLICATE`).
 fn has_data(stream: &Stream) -> Result<bool, ConsumeError> {
-    let has_events = stream.first_sequence()? < stream.synced();
-    if has_events {
+    if stream.first_sequence()? < stream.synced() {
         return Ok(true);
     }
     // Retention may have removed all events, but timers, dead letters and consumers outlive the events.
@@ -92,12 +92,6 @@ fn has_data(stream: &Stream) -> Result<bool, ConsumeError> {
     let has_dead_letters = !source.dead_letters(first_letter, max_bytes)?.is_empty();
     let has_consumers = source.consumers().iter().any(|name| name != REPLICATE);
     Ok(has_timers || has_dead_letters || has_consumers)
-}
-
-/// Returns the time in the name of a directory that was moved aside.
-fn seconds_in(aside: &Path) -> Option<u64> {
-    let (_, seconds) = aside.to_str()?.rsplit_once(INFIX)?;
-    seconds.parse().ok()
 }
 
 /// Returns a directory's parent, and the prefix `NAME.aside-` that the directory's name gets when it is moved

@@ -26,15 +26,13 @@ impl ConsumerProgress {
 }
 
 impl From<Progress> for ConsumerProgress {
-    fn from(progress: Progress) -> Self {
-        let Progress { consumer, from, position, outcomes } = progress;
+    fn from(Progress { consumer, from, position, outcomes }: Progress) -> Self {
         Self { consumer, from, position, outcomes }
     }
 }
 
 impl From<ConsumerProgress> for Progress {
-    fn from(progress: ConsumerProgress) -> Self {
-        let ConsumerProgress { consumer, from, position, outcomes } = progress;
+    fn from(ConsumerProgress { consumer, from, position, outcomes }: ConsumerProgress) -> Self {
         Self { consumer, from, position, outcomes }
     }
 }

@@ -51,7 +51,7 @@ impl Replication {
         let status_publisher = StatusPublisher::default();
         let this = Self {
             commands,
-            status: status_publisher.subscribe(),
+            status: status_publisher.status.subscribe(),
             details: status_publisher.details.clone(),
             runtime,
             _cluster: None,
@@ -112,8 +112,7 @@ impl Replication {
     /// [`Details::scrubbed_at`] shows its success.
     pub fn scrub(&self) {
         // Skip the scrub if other commands are waiting. A later call of `scrub` makes up for it.
-        let is_queue_empty = self.commands.capacity() == self.commands.max_capacity();
-        if is_queue_empty {
+        if self.commands.capacity() == self.commands.max_capacity() {
             let _ = self.commands.try_send(Command::Scrub);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use disruptor_engine::{CommitError, Message, PublishError, Publisher, Receipt, Sequence, Stream};
+use disruptor_engine::{CommitError, Message, PublishError, Publisher, Sequence, Stream};
 use disruptor_journal::{BoxError, Encode, EncodeBuffer};
 use disruptor_runtime::{Fatal, Handler, HandlerResult};
 
@@ -70,38 +70,29 @@ impl Replicate {
     /// Commits the buffered events at the end of the pipeline's batch, or earlier if the buffer is full.
     fn commit_if_due(&mut self, end_of_batch: bool) -> Result<(), Fatal> {
         // The stream accepts at most `self.ring` events at once.
-        let buffered_events = self.ends.len();
-        let is_buffer_full = buffered_events == self.ring;
-        if end_of_batch || is_buffer_full { self.commit().map_err(Fatal::new) } else { Ok(()) }
+        if end_of_batch || self.ends.len() == self.ring { self.commit().map_err(Fatal::new) } else { Ok(()) }
     }
 
     /// Publishes the buffered events, and waits until they are committed.
     fn commit(&mut self) -> Result<(), BoxError> {
         let start = Instant::now();
-        let receipt = self.publish_buffered(start)?;
-        self.bytes.clear();
-        self.ends.clear();
-        let time_left = self.limit.saturating_sub(start.elapsed());
-        match receipt.wait_within(time_left) {
-            Ok(_) => Ok(()),
-            Err(CommitError::Timeout) => Err(self.timeout_error()),
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    /// Publishes the buffered events. While the stream's queue is full, this retries until `self.limit` has
-    /// passed since `start`.
-    fn publish_buffered(&mut self, start: Instant) -> Result<Receipt, BoxError> {
-        loop {
+        let receipt = loop {
             // Each event begins where the previous one ends.
             let begins = std::iter::once(&0_usize).chain(&self.ends);
             let messages = begins.zip(&self.ends).map(|(begin, end)| Message::new(&self.bytes[*begin..*end]));
             match self.publisher.try_publish_batch(messages) {
-                Ok(receipt) => return Ok(receipt),
+                Ok(receipt) => break receipt,
                 Err(PublishError::Full) if start.elapsed() >= self.limit => return Err(self.timeout_error()),
                 Err(PublishError::Full) => std::thread::sleep(RETRY_DELAY),
                 Err(error) => return Err(error.into()),
             }
+        };
+        self.bytes.clear();
+        self.ends.clear();
+        match receipt.wait_within(self.limit.saturating_sub(start.elapsed())) {
+            Ok(_) => Ok(()),
+            Err(CommitError::Timeout) => Err(self.timeout_error()),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -126,8 +117,7 @@ impl<E: Encode> Handler<E> for Replicate {
     fn on_event(&mut self, event: &E, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
         // A retried batch is delivered again from its start. The events below `next` are already buffered or
         // published, and must not be published twice.
-        let is_redelivered = sequence < self.next;
-        if !is_redelivered {
+        if sequence >= self.next {
             self.add_event(event)?;
             self.next = sequence + 1;
         }

@@ -120,17 +120,13 @@ impl Details {
 /// Publishes a node's status.
 #[derive(Default)]
 pub(crate) struct StatusPublisher {
-    status: watch::Sender<Status>,
+    pub(super) status: watch::Sender<Status>,
     pub(crate) details: watch::Sender<Details>,
     /// The last node that was seen to lead.
     last_leader: Option<String>,
 }
 
 impl StatusPublisher {
-    pub(super) fn subscribe(&self) -> watch::Receiver<Status> {
-        self.status.subscribe()
-    }
-
     /// Shows this damage in the details, or clears it. Damage that is marked `may_be_torn` counts as none. It
     /// may be just a write that a crash has interrupted, and the stream uses the file's second copy instead.
     pub(crate) fn publish_damage(&self, damage: Option<&Damage>) {

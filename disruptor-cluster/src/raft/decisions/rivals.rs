@@ -23,13 +23,8 @@ pub(crate) fn find_rival(key: &Key, own: &Standing, others: &[Standing]) -> Opti
     // The side with more voters wins. A stray cluster must not stop a healthy one, so in a tie, this side
     // stops only if it has too few voters to survive the loss of a server.
     let prevails = largest.voters > own.voters || largest.voters == own.voters && own.voters < MIN_VOTERS;
-    Some(Rival { alert: alert_about(largest, key, history), prevails })
-}
-
-/// Returns the alert that tells the operator what to do about `rival`.
-fn alert_about(rival: &Standing, key: &Key, own: HistoryId) -> String {
-    let name = &rival.member.name;
-    if rival.history.is_some_and(|theirs| theirs.cluster != own.cluster) {
+    let name = &largest.member.name;
+    let alert = if largest.history.is_some_and(|theirs| theirs.cluster != history.cluster) {
         format!(
             "`{name}` belongs to another cluster with the same name; stop the servers whose data you don't want, \
              and move their data directories away, or give one cluster another `server.cluster.name`"
@@ -41,7 +36,8 @@ fn alert_about(rival: &Standing, key: &Key, own: HistoryId) -> String {
             "`{name}` leads another history, because it was recovered separately; stop the publishers, and \
              run `disruptor cluster resolve` on the server whose events you want to keep"
         )
-    }
+    };
+    Some(Rival { alert, prevails })
 }
 
 fn is_rival(other: &Standing, own: HistoryId) -> bool {

@@ -69,8 +69,15 @@ impl Facts<'_> {
         }
         let mut wanted = voters.clone();
         wanted.retain(|id| self.present.get(id).is_none_or(|it| !it.leaves));
-        // Promote first, so that a single change can replace a removed server with a new one.
-        self.promote_one_learner(&mut wanted);
+        // Promote first, and at most one, so that a single change can replace a removed server with a new
+        // one. No server may have two votes, or its loss would count twice.
+        let may_promote = |it: &Present| it.may_vote && !self.has_present_voter_on(&it.member, &wanted);
+        if let Some((id, learner)) = self.staying().find(|(_, it)| may_promote(it)) {
+            // A server that has lost its data returns as a replica with a new id. Remove the absent voter
+            // that the server had before, if any, so that the server has only one vote.
+            wanted.retain(|voter| !self.members.all[voter].is_same_server(&learner.member));
+            wanted.insert(id);
+        }
         self.remove_absent(&mut wanted);
         assert!(wanted.difference(voters).count() <= 1, "a change adds at most one voter");
         if wanted != *voters {
@@ -95,17 +102,6 @@ impl Facts<'_> {
         self.present
             .get(&learner)
             .map_or_else(|| is_replaced() || self.gone.contains(&learner), |it| it.leaves)
-    }
-
-    /// Promotes at most one learner, by adding it to `voters`.
-    fn promote_one_learner(&self, voters: &mut BTreeSet<ReplicaId>) {
-        // No server may have two votes, or its loss would count twice.
-        let may_promote = |it: &Present| it.may_vote && !self.has_present_voter_on(&it.member, voters);
-        let Some((id, learner)) = self.staying().find(|(_, it)| may_promote(it)) else { return };
-        // A server that has lost its data returns as a replica with a new id. Remove the absent voter that
-        // the server had before, if any, so that the server has only one vote.
-        voters.retain(|voter| !self.members.all[voter].is_same_server(&learner.member));
-        voters.insert(id);
     }
 
     /// Whether one of `voters` is present, and runs on this server.

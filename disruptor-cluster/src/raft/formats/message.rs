@@ -229,12 +229,6 @@ impl Past {
     pub(crate) fn history(self) -> Option<HistoryId> {
         if let Self::Raft(history) = self { Some(history) } else { None }
     }
-
-    /// Returns the last epoch on NATS, or 0 if the stream doesn't come from NATS. NATS replication numbers
-    /// its leaders by epochs, and Raft's terms continue after the last one.
-    pub(crate) fn nats_epoch(self) -> u64 {
-        if let Self::Nats(rank) = self { rank.epoch } else { 0 }
-    }
 }
 
 /// What a follower tells its leader.

@@ -171,8 +171,7 @@ impl Members {
             let counted = voter_set.iter().filter(|id| counts(**id)).count();
             2 * counted > voter_set.len()
         };
-        let voter_sets = &self.voters;
-        !voter_sets.is_empty() && voter_sets.iter().all(has_majority_in)
+        !self.voters.is_empty() && self.voters.iter().all(has_majority_in)
     }
 }
 

@@ -19,7 +19,7 @@ const LETTERS_PAGE_BYTES: usize = 1 << 20;
 const MAX_PROGRESS_BYTES: usize = 32;
 
 pub(super) struct Backlog {
-    ready: VecDeque<Change>,
+    pub(super) ready: VecDeque<Change>,
     /// The positions and states, which wait until all dead letters are read. Otherwise a position could reach
     /// the log before the dead letter of an event that it has passed, and a new leader would lose that letter.
     held: Option<Vec<Change>>,
@@ -60,10 +60,6 @@ impl Backlog {
 
     pub(super) fn is_empty(&self) -> bool {
         self.ready.is_empty() && self.held.is_none()
-    }
-
-    pub(super) fn take_first(&mut self) -> Option<Change> {
-        self.ready.pop_front()
     }
 }
 

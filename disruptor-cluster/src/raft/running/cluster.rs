@@ -19,6 +19,7 @@ use crate::Error;
 use crate::blocking::outside_runtime;
 use crate::listing::{List, Listing};
 use crate::raft::decisions::resolution::Resolution;
+use crate::raft::formats::edit::Edit;
 use crate::raft::formats::message::{Reply, Request};
 use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;
@@ -179,7 +180,8 @@ impl Cluster {
 
     /// Deletes the pipeline with this id from the list. A pipeline with the same name but another id is kept.
     pub fn delete_listing(&self, name: &str, id: u64) -> Result<(), Error> {
-        self.block_on(self.node.delete_listing(name, id)).map_err(unavailable("delete the pipeline"))
+        let edit = Edit::Delete { name: name.to_owned(), id };
+        self.block_on(self.node.edit_list(edit)).map_err(unavailable("delete the pipeline"))
     }
 
     /// Whether the voters are at another site than this node, which then only copies.
@@ -190,8 +192,8 @@ impl Cluster {
 
     /// Records in the list whether a node is a remote standby.
     pub fn set_remote_standby(&self, node: &str, is_standby: bool) -> Result<(), Error> {
-        self.block_on(self.node.set_remote_standby(node, is_standby))
-            .map_err(unavailable("record the server's site"))
+        let edit = Edit::RemoteStandby { node: node.to_owned(), is_standby };
+        self.block_on(self.node.edit_list(edit)).map_err(unavailable("record the server's site"))
     }
 
     /// Stores whether the list names remote standbys. If it does, then after a restart this node elects no leader
@@ -212,7 +214,7 @@ impl Cluster {
     /// after `limit`.
     pub fn wait_for_list(&self, seen: Sequence, limit: Duration) -> Sequence {
         self.block_on(async { drop(timeout(limit, self.node.wait_for_edits(seen + 1)).await) });
-        self.node.list_end()
+        self.node.replica(&Key::LIST).map_or(0, |it| *it.machine.applied_end.borrow())
     }
 
     /// Returns the problems that an operator must fix.

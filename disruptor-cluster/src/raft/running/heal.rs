@@ -57,26 +57,13 @@ enum Cure {
 
 /// Repairs one replica.
 pub(crate) struct Healer {
-    replica_directory: Arc<ReplicaDirectory>,
-    endpoint: Arc<Endpoint>,
-    unhealed: Unhealed,
-    part: Part,
+    pub(crate) replica_directory: Arc<ReplicaDirectory>,
+    pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) unhealed: Unhealed,
+    pub(crate) part: Part,
 }
 
 impl Healer {
-    pub(crate) fn new(
-        replica_directory: Arc<ReplicaDirectory>,
-        endpoint: Arc<Endpoint>,
-        unhealed: Unhealed,
-    ) -> Self {
-        Self {
-            part: Part::of(&replica_directory.directory, &unhealed.damage),
-            replica_directory,
-            endpoint,
-            unhealed,
-        }
-    }
-
     /// Repairs the closed replica, and returns what was done, if anything. Fails if no repair is possible
     /// now.
     pub(crate) async fn heal(&self) -> io::Result<Option<String>> {
@@ -196,9 +183,7 @@ impl Healer {
         let has_passed = self.unhealed.damage.is_read_error
             && self
                 .replica_directory
-                .unblock(move |replica_directory| {
-                    ConsumerFiles::read(&replica_directory.directory, &name).is_ok()
-                })
+                .unblock(move |it| ConsumerFiles::read(&it.directory, &name).is_ok())
                 .await;
         has_passed.then_some(Cure::Nothing)
     }
@@ -273,23 +258,17 @@ impl Healer {
             }
             Cure::Files(name, files) => {
                 replica_directory
-                    .unblock(move |replica_directory| {
-                        files.write(&replica_directory.directory, &name).map_err(io::Error::other)
-                    })
+                    .unblock(move |it| files.write(&it.directory, &name).map_err(io::Error::other))
                     .await?;
                 "has copied its directory from another server".to_owned()
             }
             Cure::MoveAside => {
-                let aside = replica_directory
-                    .unblock(|replica_directory| move_aside(&replica_directory.directory))
-                    .await?;
+                let aside = replica_directory.unblock(|it| move_aside(&it.directory)).await?;
                 format!("is fetched again; the old one is in {}", aside.display())
             }
             Cure::DoWithout => {
                 let part = self.part.clone();
-                replica_directory
-                    .unblock(move |replica_directory| replica_directory.do_without(&part, &checkpoint))
-                    .await?
+                replica_directory.unblock(move |it| it.do_without(&part, &checkpoint)).await?
             }
         }))
     }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::node::Node;
 use super::replica::{Order, Replica};
-use crate::raft::formats::message::Standing;
+use crate::raft::formats::message::{Past, Standing};
 use crate::raft::formats::types::{HistoryId, Key};
 use crate::raft::storage::store::{NewHistory, Repair};
 use crate::raft::transport::link::not_connected;
@@ -23,13 +23,6 @@ pub(super) enum Purpose {
 }
 
 impl Replica {
-    /// Returns this replica's standing, followed by those of the others that respond.
-    pub(super) async fn survey_all(&self) -> Vec<Standing> {
-        let mut all = self.survey().await;
-        all.insert(0, self.standing());
-        all
-    }
-
     /// Names the history that follows those of `all`, the first of which is this replica.
     pub(super) async fn next_history(
         &self,
@@ -65,7 +58,8 @@ impl Replica {
     /// Orders this replica to reopen, and to continue its stream as the only voter of `history`.
     pub(super) fn begin_alone(&self, history: HistoryId, all: &[Standing], deadline: Option<Instant>) {
         // Raft's terms continue from the last epoch on NATS.
-        let term = all.iter().map(|it| it.past.nats_epoch().max(it.vote.term)).max().unwrap_or(0);
+        let nats_epoch = |it: &Standing| if let Past::Nats(rank) = it.past { rank.epoch } else { 0 };
+        let term = all.iter().map(|it| nats_epoch(it).max(it.vote.term)).max().unwrap_or(0);
         self.order(Order::Reopen(Repair::Seed(NewHistory { history, term, deadline })));
     }
 
@@ -75,7 +69,8 @@ impl Replica {
         self.endpoint.identity.declare_absent_peers_lost();
         node.allow_elections();
         let deadline = Instant::now() + REOPEN_TIMEOUT;
-        let all = self.survey_all().await;
+        let mut all = self.survey().await;
+        all.insert(0, self.standing());
         let history = self.next_history(node, &all, Purpose::Replace).await?;
         self.begin_alone(history, &all, Some(deadline));
         Ok(())

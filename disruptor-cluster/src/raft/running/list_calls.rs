@@ -51,14 +51,14 @@ impl Node {
         }
     }
 
-    /// Returns the sequence after the last edit in this node's replica of the list, or 0 while it is closed.
-    pub(super) fn list_end(&self) -> Sequence {
-        self.replica(&Key::LIST).map_or(0, |it| *it.machine.applied_end.borrow())
-    }
-
     async fn update_list(&self) -> io::Result<bool> {
         let list = Arc::clone(&self.list);
         self.endpoint.world.unblock(move || list.update()).await
+    }
+
+    /// Appends an edit to the list, and waits until this node's copy has it.
+    pub(super) async fn edit_list(&self, edit: Edit) -> io::Result<()> {
+        self.edit_and_read(&edit, |_| ()).await
     }
 
     async fn edit_and_read<T>(&self, edit: &Edit, read: impl Fn(&Applied) -> T) -> io::Result<T> {
@@ -84,14 +84,6 @@ impl Node {
             Edit::Put { name: name.to_owned(), listing: listing.clone(), revision: read.revision(name) };
         // A retry may publish the edit twice, so look at the list, and not at whether this edit has counted.
         self.edit_and_read(&edit, |copy| copy.list.get(name) == Some(listing)).await
-    }
-
-    pub(super) async fn delete_listing(&self, name: &str, id: u64) -> io::Result<()> {
-        self.edit_and_read(&Edit::Delete { name: name.to_owned(), id }, |_| ()).await
-    }
-
-    pub(super) async fn set_remote_standby(&self, node: &str, is_standby: bool) -> io::Result<()> {
-        self.edit_and_read(&Edit::RemoteStandby { node: node.to_owned(), is_standby }, |_| ()).await
     }
 
     pub(crate) async fn founding(&self, group: &Key) -> io::Result<Option<Founding>> {
@@ -133,7 +125,7 @@ impl Node {
         if !self.replica(&Key::LIST)?.members().voting().any(|(_, voter)| voter.name == name) {
             if is_standby {
                 self.endpoint.check_is_gone(name)?;
-                self.set_remote_standby(name, false).await?;
+                self.edit_list(Edit::RemoteStandby { node: name.to_owned(), is_standby: false }).await?;
             }
             return Ok(is_standby);
         }

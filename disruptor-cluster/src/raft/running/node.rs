@@ -13,7 +13,7 @@ use super::list::ListHost;
 use super::replica::Replica;
 use super::returns::ReturningLeaders;
 use super::turns::Turns;
-use crate::raft::formats::types::{DiskId, Key};
+use crate::raft::formats::types::Key;
 use crate::raft::settings::RaftSettings;
 use crate::raft::storage::replica_directory::{ReplicaDirectory, Storage};
 use crate::raft::storage::wal::OpenLogs;
@@ -63,15 +63,6 @@ impl Replicas {
             all.remove(&replica.key);
         }
     }
-
-    /// Whether the node with this disk belongs to the cluster. Also returns true while that is unknown.
-    fn may_be_member(&self, disk: DiskId) -> bool {
-        // The cluster's members are those of the Raft group that replicates the list of pipelines. They are
-        // unknown while this node's replica of the list is closed, or has no members yet.
-        let Some(list) = self.get(&Key::LIST) else { return true };
-        let members = list.members().all;
-        members.is_empty() || members.values().any(|member| member.disk == disk)
-    }
 }
 
 impl Node {
@@ -86,7 +77,13 @@ impl Node {
         let open_replicas = Arc::clone(&replicas);
         // The endpoint holds the connections to other nodes. It asks `may_be_member` whether to keep a node's
         // address, and to keep dialling it.
-        let may_be_member = Box::new(move |disk| open_replicas.may_be_member(disk));
+        let may_be_member = Box::new(move |disk| {
+            // The cluster's members are those of the Raft group that replicates the list of pipelines. They
+            // are unknown while this node's replica of the list is closed, or has no members yet.
+            let Some(list) = open_replicas.get(&Key::LIST) else { return true };
+            let members = list.members().all;
+            members.is_empty() || members.values().any(|member| member.disk == disk)
+        });
         let endpoint = Endpoint::open(settings, Arc::clone(&world), runtime, may_be_member)?;
         let open_logs = Arc::new(OpenLogs::within_limits_of_os());
         let storage = Storage { world, identity: Arc::clone(&endpoint.identity), open_logs };

@@ -157,7 +157,7 @@ impl Replica {
         loop {
             let fill = |machine: &Shared| machine.read(|source| backlog.fill(source)).map(|()| backlog);
             backlog = self.machine.unblock(fill).await?;
-            while let Some(change) = backlog.take_first() {
+            while let Some(change) = backlog.ready.pop_front() {
                 while bytes_in_flight >= MAX_IN_FLIGHT_BYTES {
                     bytes_in_flight -= land(&mut flights).await?;
                 }

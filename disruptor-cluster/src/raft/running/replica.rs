@@ -145,8 +145,7 @@ impl Replica {
         let is_open_leader = self.raft.is_leader() && *self.phase.borrow() != Phase::Closing;
         let vote = self.vote();
         // The vote is read separately from openraft's role, so the two may disagree.
-        let has_won_vote = vote.is_won && vote.leader == self.id;
-        (is_open_leader && has_won_vote).then_some(vote)
+        (is_open_leader && vote.is_won && vote.leader == self.id).then_some(vote)
     }
 
     /// Returns the latest members, which count even before they are committed.

@@ -236,7 +236,9 @@ impl Replica {
         }
         // The message has no events. So attach a function that copies the leader's stream. The state machine
         // calls that function when it installs the snapshot.
-        let snapshot = applied.into_snapshot(Some(origin.into_copy()));
+        let snapshot = applied.into_snapshot(Some(Box::new(move |machine| {
+            Box::pin(async move { origin.copy_to(&machine).await })
+        })));
         let response =
             self.raft.install_full_snapshot(vote.into(), snapshot).await.map_err(io::Error::other)?;
         Ok(Reply::Vote(response.vote.into()))

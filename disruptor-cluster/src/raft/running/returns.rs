@@ -51,6 +51,6 @@ impl ReturningLeaders {
         let returning = *lock(&self.0).get(key)?;
         let is_this_node = returning.disk == endpoint.identity.id();
         let is_reachable = is_this_node || endpoint.peers.connected_by_disk(returning.disk).is_ok();
-        if is_reachable && Instant::now() < returning.until { Some(returning) } else { None }
+        (is_reachable && Instant::now() < returning.until).then_some(returning)
     }
 }

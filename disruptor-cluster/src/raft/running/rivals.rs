@@ -24,8 +24,9 @@ impl Replica {
     pub(crate) async fn keep_looking_for_rivals(self: Arc<Self>) {
         let mut peers = self.endpoint.peers.connected.subscribe();
         let mut followers = self.watchers.subscribe();
-        let follows =
-            |disk| self.watchers.borrow().values().any(|it| it.member.disk == disk && it.has_open_call());
+        let follows = |disk| {
+            self.watchers.borrow().values().any(|it| it.member.disk == disk && it.call_ended_at.is_none())
+        };
         loop {
             peers.mark_unchanged();
             if self.endpoint.peers.all().iter().all(|peer| follows(peer.member.disk)) {

@@ -13,7 +13,7 @@ use crate::raft::formats::message::Standing;
 use crate::raft::formats::types::Key;
 
 /// This file exists while the list names a remote standby. A starting node can't read the list yet.
-const TWO_SITES: &str = "two-sites";
+pub(super) const TWO_SITES: &str = "two-sites";
 
 /// One of these files says at which site the directory was used.
 const SITE_FILES: [&str; 2] = ["first-site", "second-site"];
@@ -51,14 +51,6 @@ impl Node {
                 settings.second_site || self.list.copy().list.remote_standbys().contains(&settings.node)
             }
         }
-    }
-
-    /// A node of a cluster with one site needs nobody's word.
-    pub(super) fn allow_elections_if_one_site(&self) -> io::Result<()> {
-        if !self.endpoint.settings.directory.join(TWO_SITES).try_exists()? {
-            self.allow_elections();
-        }
-        Ok(())
     }
 
     /// Lets this node elect leaders from now on. It knows the cluster's history, or an operator vouches for it.

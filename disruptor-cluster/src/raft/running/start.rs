@@ -68,7 +68,10 @@ impl Node {
         node.endpoint.spawn(async move { endpoint.identity.keep_stamping(&endpoint.world).await });
         // If the data directory has turned out to be a copy, decide whether this node keeps its votes.
         node.endpoint.spawn(Arc::clone(&node).settle_doubt());
-        node.allow_elections_if_one_site()?;
+        // A node of a cluster with one site needs nobody's word.
+        if !node.endpoint.settings.directory.join(super::sites::TWO_SITES).try_exists()? {
+            node.allow_elections();
+        }
         let directory = node.endpoint.settings.directory.join("list");
         let host = Box::new(Arc::clone(&node.list));
         let list = node.replicate(Key::LIST, &directory, list::options(), host);

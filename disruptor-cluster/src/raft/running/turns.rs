@@ -52,9 +52,7 @@ impl Turns {
     pub(crate) fn next_turn_at(&self, interval: Duration) -> Instant {
         let now_millis = self.started.elapsed().as_millis() as u64;
         let interval_millis = interval.as_millis().max(1) as u64;
-        let past_intervals = now_millis / interval_millis;
-        let next_turn_millis = (past_intervals + 1) * interval_millis;
-        self.started + Duration::from_millis(next_turn_millis)
+        self.started + Duration::from_millis((now_millis / interval_millis + 1) * interval_millis)
     }
 
     pub(crate) fn count_as_active(&self) -> Active<'_> {

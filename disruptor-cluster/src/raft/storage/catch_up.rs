@@ -62,8 +62,7 @@ impl Shared {
         let (mut states, progress, names) = self.read(|source| {
             // Read the states before the positions, so that no state is ahead of its position.
             let states = source.all_states()?;
-            let no_limit = Sequence::MAX;
-            let progress = source.all_progress(no_limit);
+            let progress = source.all_progress(Sequence::MAX);
             Ok::<_, disruptor_engine::Error>((states, progress, source.consumers()))
         })?;
         states.retain(|state| !known.contains(&fingerprint(state)));

@@ -16,8 +16,7 @@ use crate::replication::repair::is_broken_file;
 
 const PREFIX: &str = "history-";
 
-fn name_of(history: HistoryId) -> String {
-    let HistoryId { cluster, generation, fork } = history;
+fn name_of(HistoryId { cluster, generation, fork }: HistoryId) -> String {
     format!("{PREFIX}{cluster:016x}-{generation}-{fork:016x}")
 }
 

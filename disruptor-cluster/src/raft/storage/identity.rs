@@ -70,8 +70,7 @@ impl Lineage {
 
     fn next_count(&self) -> u64 {
         // Search all `boots`, because the latest has the count 0 while the disk is suspected of being a copy.
-        let highest_count = self.boots.iter().map(|stamp| stamp.count).max().unwrap_or(0);
-        highest_count + 1
+        self.boots.iter().map(|stamp| stamp.count).max().unwrap_or(0) + 1
     }
 
     fn set_count(&mut self, count: u64) {
@@ -270,8 +269,7 @@ impl DiskIdentity {
             return;
         }
         let previous = stored.seen.insert(peer, stamp);
-        let is_new_boot = previous.is_none_or(|previous| previous.boot != stamp.boot);
-        if is_new_boot {
+        if previous.is_none_or(|previous| previous.boot != stamp.boot) {
             self.write_now.notify_one();
         }
     }
@@ -328,7 +326,13 @@ impl DiskIdentity {
             let mut next = lock(&self.stored).clone();
             next.advance_stamp(self.birth);
             let lineage = next.lineage.clone();
-            let written = self.write(next, world).await;
+            // `writing_since` lets the replicas detect a stalled disk.
+            let path = self.path.clone();
+            let job_world = Arc::clone(world);
+            let job = move || job_world.check_disk().and_then(|()| write_file(&path, &next));
+            *lock(&self.writing_since) = Some(Instant::now());
+            let written = world.unblock(job).await;
+            *lock(&self.writing_since) = None;
             // Peers get the stamp from `self.stored`, so put it there only after a successful write. A crash
             // can lose an unwritten stamp, and a peer that had seen it would then call this disk outdated.
             // If the disk has taken a new id during the write, `lineage` is obsolete.
@@ -336,18 +340,6 @@ impl DiskIdentity {
                 lock(&self.stored).lineage = lineage;
             }
         }
-    }
-
-    /// Replaces the file in a blocking job. `writing_since` is set meanwhile, so that the replicas can detect
-    /// a stalled disk.
-    async fn write(&self, next: Stored, world: &Arc<dyn World>) -> io::Result<()> {
-        let path = self.path.clone();
-        let job_world = Arc::clone(world);
-        let job = move || job_world.check_disk().and_then(|()| write_file(&path, &next));
-        *lock(&self.writing_since) = Some(Instant::now());
-        let written = world.unblock(job).await;
-        *lock(&self.writing_since) = None;
-        written
     }
 }
 

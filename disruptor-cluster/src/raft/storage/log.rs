@@ -87,14 +87,6 @@ struct Written {
     highest_index: u64,
 }
 
-/// What a write to the `Wal` needs from the `State`, so that it can run without the state's lock.
-struct NextWrite {
-    records: Vec<Record>,
-    /// The sequence in the `Wal` at which the records begin.
-    first_record: Sequence,
-    is_log_closed: bool,
-}
-
 #[derive(Default)]
 pub(crate) struct State {
     entries: VecDeque<Held>,
@@ -219,65 +211,26 @@ impl State {
         while self.writes.front().is_some_and(is_covered) {
             self.writes.pop_front();
         }
-        match self.writes.front() {
-            Some(oldest_uncovered) => oldest_uncovered.first_record,
-            None => self.end,
-        }
-    }
-
-    /// Takes the unwritten records for the next write, and adds a record of `committed` if that has changed.
-    fn take_next_write(&mut self) -> NextWrite {
-        let mut records = std::mem::take(&mut self.unwritten);
-        if self.has_new_commit
-            && let Some(committed) = self.committed
-        {
-            // This record goes last, so that a crash never leaves it on the disk without the entry that it
-            // commits.
-            records.push(Record::Committed(committed));
-        }
-        self.has_new_commit = false;
-        NextWrite { records, first_record: self.end, is_log_closed: self.is_closed }
+        self.writes.front().map_or(self.end, |oldest| oldest.first_record)
     }
 
     /// `new_end` is the end of the `Wal` after the write, or the write's error.
-    fn finish_write(&mut self, write: &NextWrite, new_end: &io::Result<Sequence>) {
-        assert_eq!(self.end, write.first_record, "only one job at a time writes the log");
-        self.measure_write_time();
+    fn finish_write(&mut self, first_record: Sequence, records: &[Record], new_end: &io::Result<Sequence>) {
+        assert_eq!(self.end, first_record, "only one job at a time writes the log");
+        let now = Instant::now();
+        self.write_time = self.writing_since.map(|since| now - since);
+        // Start timing the next write, which may follow at once. If none does, `run_write_job` clears
+        // `writing_since`.
+        self.writing_since = Some(now);
         match new_end {
             Ok(end) => self.end = *end,
             Err(_) => self.is_closed = true,
         }
         // Remember where this write's entries are in the `Wal`. A restart must read them, until a checkpoint
         // covers them.
-        if let Some(highest_index) = entries_in(&write.records).map(|entry| entry.id.index).max() {
-            self.writes.push_back(Written { first_record: write.first_record, highest_index });
+        if let Some(highest_index) = entries_in(records).map(|entry| entry.id.index).max() {
+            self.writes.push_back(Written { first_record, highest_index });
         }
-    }
-
-    fn measure_write_time(&mut self) {
-        let now = Instant::now();
-        self.write_time = self.writing_since.map(|since| now - since);
-        // Start timing the next write, which may follow at once. If none does, `run_write_job` clears
-        // `writing_since`.
-        self.writing_since = Some(now);
-    }
-
-    /// Whether an entry is missing. The entries in memory must follow `applied` without a gap, and must reach
-    /// at least the last committed entry.
-    fn lacks_entries_after(&self, applied: Option<Id>) -> bool {
-        let expected_indexes = next_index(applied)..;
-        let has_gap = self.entries().zip(expected_indexes).any(|(entry, index)| entry.log_id.index != index);
-        let ends_before_commit = self.last() < self.committed;
-        has_gap || ends_before_commit
-    }
-}
-
-fn call_back(callbacks: Vec<Callback>, written: &io::Result<Sequence>) {
-    for callback in callbacks {
-        callback(match written {
-            Ok(_) => Ok(()),
-            Err(error) => Err(io::Error::other(error.to_string())),
-        });
     }
 }
 
@@ -303,7 +256,10 @@ impl Log {
         if let Some(applied) = applied {
             state.purge(applied);
         }
-        if state.lacks_entries_after(applied) {
+        // The entries must follow `applied` without a gap, and reach the last committed entry.
+        let has_gap =
+            state.entries().zip(next_index(applied)..).any(|(entry, index)| entry.log_id.index != index);
+        if has_gap || state.last() < state.committed {
             return Err(io::Error::new(ErrorKind::InvalidData, "its Raft log lacks entries"));
         }
         let shared = Shared {
@@ -348,8 +304,7 @@ impl Log {
         state.history = Some(history);
         state.unwritten.push(Record::History(history));
         // Nobody waits for this write. If it fails, so do all later ones.
-        let ignore_result: Callback = Box::new(drop);
-        self.submit(state, ignore_result);
+        self.submit(state, Box::new(drop));
         history
     }
 
@@ -372,8 +327,7 @@ impl Log {
     /// Has a job write the unwritten records. `callback` gets the result after the sync.
     fn submit(&self, mut state: MutexGuard<'_, State>, callback: Callback) {
         state.callbacks.push(callback);
-        let is_job_running = state.writing_since.is_some();
-        if !is_job_running {
+        if state.writing_since.is_none() {
             state.writing_since = Some(Instant::now());
             drop(state);
             let log = self.clone();
@@ -387,37 +341,40 @@ impl Log {
     fn run_write_job(&self, runtime: &Handle) {
         let mut state = self.state();
         while !state.callbacks.is_empty() {
-            let write = state.take_next_write();
+            let mut records = std::mem::take(&mut state.unwritten);
+            if std::mem::take(&mut state.has_new_commit) {
+                // This record goes last, so that a crash never leaves it on the disk without the entry that
+                // it commits.
+                records.extend(state.committed.map(Record::Committed));
+            }
+            let State { end: first_record, is_closed, .. } = *state;
             let callbacks = std::mem::take(&mut state.callbacks);
             drop(state);
-            self.write_and_report(&write, callbacks, runtime);
+
+            let events_end = last_events_end(&records);
+            let written = if is_closed {
+                Err(closed())
+            } else {
+                self.0.world.check_disk().and_then(|()| self.wal().write(&records))
+            };
+            self.state().finish_write(first_record, &records, &written);
+            let is_synced = written.is_ok();
+            // Run the callbacks on the runtime. They wake several tasks, and each wake-up from this thread
+            // would cost a system call. The runtime has one thread, so the callbacks stay in order.
+            runtime.spawn(async move {
+                for callback in callbacks {
+                    callback(match &written {
+                        Ok(_) => Ok(()),
+                        Err(error) => Err(io::Error::other(error.to_string())),
+                    });
+                }
+            });
+            if is_synced && let Some(end) = events_end {
+                self.0.stream.synced(end);
+            }
             state = self.state();
         }
         state.writing_since = None;
-    }
-
-    /// Does one write, and reports the result to the state and the callbacks.
-    fn write_and_report(&self, write: &NextWrite, callbacks: Vec<Callback>, runtime: &Handle) {
-        let events_end = last_events_end(&write.records);
-        let written = self.write_to_disk(write);
-        self.state().finish_write(write, &written);
-        let is_synced = written.is_ok();
-        // Run the callbacks on the runtime. They wake several tasks, and each wake-up from this thread would
-        // cost a system call. The runtime has one thread, so the callbacks stay in order.
-        runtime.spawn(async move { call_back(callbacks, &written) });
-        if is_synced && let Some(end) = events_end {
-            self.0.stream.synced(end);
-        }
-    }
-
-    /// Appends the records with one sync, and returns the new end of the `Wal`. Fails at once if an earlier
-    /// write has failed.
-    fn write_to_disk(&self, write: &NextWrite) -> io::Result<Sequence> {
-        if write.is_log_closed {
-            return Err(closed());
-        }
-        self.0.world.check_disk()?;
-        self.wal().write(&write.records)
     }
 
     /// Changes the state, and waits until the record of that change is durable.

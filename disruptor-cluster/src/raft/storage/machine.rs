@@ -89,13 +89,6 @@ struct Unfinished {
     before: Applied,
 }
 
-impl Unfinished {
-    /// Returns the offset at which the next chunk must begin.
-    fn next_offset(&self) -> usize {
-        self.parts.last().map_or(0, |last| last.offset + last.bytes.len())
-    }
-}
-
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) applied: Applied,
@@ -120,7 +113,7 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn new(applied: Applied) -> Self {
         // `applied` serves as openraft's current snapshot. There is none before the first entry.
-        let snapshot = if applied.last.is_some() { Some(applied.clone()) } else { None };
+        let snapshot = applied.last.map(|_| applied.clone());
         Self { checkpointed: applied.last, snapshot, applied, ..Self::default() }
     }
 
@@ -142,7 +135,7 @@ impl State {
         // This replica may have installed a snapshot that was taken between two chunks. It then gets only the
         // later chunks. Ignore them, because the snapshot has brought the whole value.
         let value = self.unfinished.as_mut()?;
-        if part.offset != value.next_offset() {
+        if part.offset != value.parts.last().map_or(0, |last| last.offset + last.bytes.len()) {
             return None;
         }
         value.parts.push(part.clone());
@@ -163,20 +156,6 @@ impl State {
         }
         Ok(())
     }
-
-    /// Records that an entry is applied. `next` is the sequence after the last applied event. `is_own` says
-    /// that this replica has proposed the entry.
-    fn track_entry(&mut self, id: Id, content: Content, next: Sequence, is_own: bool) {
-        match content {
-            // Each new leader begins with a blank entry. If the earlier leader has sent only some chunks of a
-            // saved state or a dead letter, the rest will never come.
-            Content::Blank => self.unfinished = None,
-            Content::Change(change) => self.applied.track_change(&change, is_own),
-            Content::Members(members) => self.applied.members = (Some(id), members),
-        }
-        self.applied.last = Some(id);
-        self.applied.next = next;
-    }
 }
 
 impl Applied {
@@ -188,32 +167,25 @@ impl Applied {
             }
             // A saved state or a dead letter may span several entries. Only its last part is recorded.
             Change::State(part) | Change::DeadLetter(part) if !part.is_last() => {}
-            Change::State(part) => self.track_saved_state(part),
+            Change::State(part) => {
+                // A leader doesn't resend a listed state whose sequence is unchanged.
+                self.large_states.remove(&part.consumer);
+                // Consumer groups and notes are stored as saved states too, but can change while their
+                // sequence stays the same. So they are never listed.
+                if part.total >= LARGE_STATE_BYTES && !is_group_or_awaited_note(&part.consumer) {
+                    self.large_states.insert(part.consumer.clone(), part.next);
+                }
+            }
             // The entry has the leader's number for the letter, and a follower may number it differently. So
             // a follower updates `dead_letters` in `add_dead_letter`, and not here.
             Change::DeadLetter(_) if !is_own => {}
             Change::DeadLetter(Part { next: letter_number, .. }) => {
-                let count_with_this_letter = *letter_number + 1;
-                self.dead_letters = self.dead_letters.max(count_with_this_letter);
+                self.dead_letters = self.dead_letters.max(*letter_number + 1);
             }
             Change::Removed(consumer) => {
                 self.positions.remove(consumer);
                 self.large_states.remove(consumer);
             }
-        }
-    }
-
-    /// Updates `large_states` after a consumer has saved a state. `part` is the state's last chunk.
-    ///
-    /// If this replica becomes the leader, it doesn't resend a listed state whose sequence is unchanged.
-    fn track_saved_state(&mut self, part: &Part) {
-        // The new state replaces the previous one, whatever its size.
-        self.large_states.remove(&part.consumer);
-        // Consumer groups and notes are stored as saved states too, but can change while their sequence stays
-        // the same. So they are never listed.
-        let must_be_resent = is_group_or_awaited_note(&part.consumer);
-        if part.total >= LARGE_STATE_BYTES && !must_be_resent {
-            self.large_states.insert(part.consumer.clone(), part.next);
         }
     }
 
@@ -247,9 +219,7 @@ impl Shared {
         &self,
         read: impl FnOnce(&mut Source) -> Result<T, E>,
     ) -> io::Result<T> {
-        let mut source_guard = lock(&self.source);
-        let source = source_guard.as_mut().ok_or_else(closed)?;
-        read(source).map_err(io::Error::other)
+        read(lock(&self.source).as_mut().ok_or_else(closed)?).map_err(io::Error::other)
     }
 
     /// Groups and notes are stored as consumers, so `names`, the leader's consumers, lists them too.
@@ -273,8 +243,7 @@ impl Shared {
         // The letters with numbers below `dead_letters` are known to be replicated. If this replica becomes
         // the leader, it sends only the later ones. So count this letter only if all earlier ones are
         // counted: the other replicas may lack an uncounted one.
-        let are_earlier_ones_replicated = number == state.applied.dead_letters;
-        if are_earlier_ones_replicated {
+        if number == state.applied.dead_letters {
             state.applied.dead_letters += 1;
         }
     }
@@ -283,7 +252,17 @@ impl Shared {
     /// has all its chunks. For other changes, it is empty.
     fn write_to_consumers(&self, change: &Change, parts: &[Part]) -> io::Result<()> {
         match change {
-            Change::Begin(names) => self.undo_uncommitted(names),
+            Change::Begin(names) => {
+                // Undo the changes to the consumers that an earlier leader never committed.
+                self.remove_groups_and_notes_except(names)?;
+                let positions = self.state().applied.positions.clone();
+                for (consumer, position) in positions {
+                    // Progress over an empty range sets the position, even if that moves the consumer back.
+                    let reset = Progress { consumer, from: position, position, outcomes: Vec::new() };
+                    self.consumers.apply(&reset).map_err(io::Error::other)?;
+                }
+                Ok(())
+            }
             Change::Progress(all) => {
                 for progress in all {
                     self.consumers.apply(&progress.clone().into()).map_err(io::Error::other)?;
@@ -300,26 +279,18 @@ impl Shared {
         }
     }
 
-    /// When a new leader begins, undoes the changes to the consumers that were never committed. `names` lists
-    /// that leader's consumers.
-    fn undo_uncommitted(&self, names: &[String]) -> io::Result<()> {
-        self.remove_groups_and_notes_except(names)?;
-        let positions = self.state().applied.positions.clone();
-        for (consumer, position) in positions {
-            // Progress over an empty range sets the position, even if that moves the consumer back.
-            let reset = Progress { consumer, from: position, position, outcomes: Vec::new() };
-            self.consumers.apply(&reset).map_err(io::Error::other)?;
-        }
-        Ok(())
-    }
-
     /// Makes the applied entries durable in the stream's files, and stores a checkpoint that says so. The log
     /// can then drop these entries.
     pub(crate) fn store_checkpoint(&self) -> io::Result<()> {
         let mut stored_guard = lock(&self.last_checkpoint);
         let stored = stored_guard.as_mut().ok_or_else(closed)?;
         let applied = self.state().applied_for_checkpoint().clone();
-        self.sync_stream(applied.next)?;
+        // This does nothing on a real machine. It is where the simulation makes the disk fail.
+        self.world.check_disk()?;
+        // Store the positions first. That may let retention remove old events, and so free disk space for the
+        // new ones.
+        self.stream.store_positions().map_err(io::Error::other)?;
+        self.sync_events(applied.next)?;
         let new = self.next_checkpoint(stored, applied);
         let (first_needed_record, _) = new.log;
         // `past` says where the events come from. After an operator's recovery, `history_mark` keeps it
@@ -332,17 +303,17 @@ impl Shared {
         self.state().checkpointed = new.applied.last;
         *stored = new;
         // Do this last, because a restart needs the log's old records until the new checkpoint is stored.
-        self.release_records_before(first_needed_record)
-    }
-
-    /// Makes the consumers' positions and the events below `end` durable.
-    fn sync_stream(&self, end: Sequence) -> io::Result<()> {
-        // This does nothing on a real machine. It is where the simulation makes the disk fail.
-        self.world.check_disk()?;
-        // Store the positions first. That may let retention remove old events, and so free disk space for the
-        // new ones.
-        self.stream.store_positions().map_err(io::Error::other)?;
-        self.sync_events(end)
+        let mut wal = self.log.wal();
+        wal.allow_removal_before(first_needed_record);
+        // That only allows the removal, and a log with few writes may keep the records for a long time. But
+        // they contain copies of events. So if retention limits the age of events, erase the records too.
+        // A full disk needs their space at once.
+        if let Some(age) =
+            self.stream.lacks_room().then_some(std::time::Duration::ZERO).or(self.stream.retention_age())
+        {
+            wal.erase_if_due(first_needed_record, age)?;
+        }
+        Ok(())
     }
 
     fn sync_events(&self, end: Sequence) -> io::Result<()> {
@@ -362,28 +333,12 @@ impl Shared {
         let has_first_entry = log.end > 0 || applied.last.is_some();
         let (history, vote) =
             if has_first_entry { (log.history, log.vote) } else { (stored.history, stored.vote) };
-        let first_needed_record = log.first_needed_record(applied.last);
-        let needed_records = (first_needed_record, log.end);
+        let needed_records = (log.first_needed_record(applied.last), log.end);
         drop(log);
         // A replica that starts over with an empty log has no `history`, but keeps its events, and so its
         // `past`.
         let past = history.map_or(stored.past, Past::Raft);
         Checkpoint { history, past, vote, applied, log: needed_records, ..*stored }
-    }
-
-    /// Lets the log on the disk remove its records before `first_needed`.
-    fn release_records_before(&self, first_needed: Sequence) -> io::Result<()> {
-        let mut wal = self.log.wal();
-        wal.allow_removal_before(first_needed);
-        // That only allows the removal, and a log with few writes may keep the records for a long time. But
-        // they contain copies of events. So if retention limits the age of events, erase the records too.
-        // A full disk needs their space at once.
-        if let Some(age) =
-            self.stream.lacks_room().then_some(std::time::Duration::ZERO).or(self.stream.retention_age())
-        {
-            wal.erase_if_due(first_needed, age)?;
-        }
-        Ok(())
     }
 
     /// Marks that a catch-up has begun, before it changes the stream's files. The mark is an empty file, so
@@ -403,10 +358,6 @@ impl Shared {
     pub(crate) fn end_catch_up(&self) -> io::Result<()> {
         self.sync_events(self.stream.committed())?;
         self.store_checkpoint()?;
-        self.remove_catch_up_mark()
-    }
-
-    fn remove_catch_up_mark(&self) -> io::Result<()> {
         if self.catch_up_mark_path.exists() {
             fs::remove_file(&self.catch_up_mark_path)?;
             files::sync_parent(&self.catch_up_mark_path)?;
@@ -460,27 +411,27 @@ impl Machine {
             let state = self.state();
             state.check_entry(id)?;
             // While this replica leads, `check_entry` accepts only the entries that it has proposed itself.
-            let is_own = state.leading.is_some();
-            (is_own, state.applied.next)
+            (state.leading.is_some(), state.applied.next)
         };
-        let next = self.apply_to_stream(&content, old_next, is_own).await?;
-        self.state().track_entry(id, content, next, is_own);
+        let next = match &content {
+            Content::Change(Change::Events(events)) => self.apply_events(events, old_next, is_own).await?,
+            // The leader has nothing to write, because its consumers wrote their files before the commit.
+            Content::Change(change) if !is_own => self.apply_to_consumers(change).await.map(|()| old_next)?,
+            _ => old_next,
+        };
+        let mut state = self.state();
+        match content {
+            // Each new leader begins with a blank entry. If the earlier leader has sent only some chunks of a
+            // saved state or a dead letter, the rest will never come.
+            Content::Blank => state.unfinished = None,
+            Content::Change(change) => state.applied.track_change(&change, is_own),
+            Content::Members(members) => state.applied.members = (Some(id), members),
+        }
+        state.applied.last = Some(id);
+        state.applied.next = next;
+        drop(state);
         self.applied_end.send_replace(next);
         Ok(())
-    }
-
-    /// Applies an entry to the stream's events or consumers. Takes and returns the sequence after the last
-    /// event. `is_own` says that this replica has proposed the entry.
-    async fn apply_to_stream(&self, content: &Content, next: Sequence, is_own: bool) -> io::Result<Sequence> {
-        let Content::Change(change) = content else { return Ok(next) };
-        if let Change::Events(events) = change {
-            return self.apply_events(events, next, is_own).await;
-        }
-        // The leader has nothing to write, because its consumers wrote their files before the commit.
-        if !is_own {
-            self.apply_to_consumers(change).await?;
-        }
-        Ok(next)
     }
 
     /// Commits a batch that should begin at `next`, and returns where the following batch should begin.

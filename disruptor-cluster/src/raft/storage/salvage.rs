@@ -71,8 +71,7 @@ impl ReplicaDirectory {
         let journal = part.journal(&self.directory).expect("both parts have one");
         let batch = repair::salvage_events(&journal, from)?;
         // The second field of `Reply::Events` is for copying a leader's whole stream. A repair ignores it.
-        let unused_end = from;
-        Ok(Reply::Events(Events(Arc::new(batch)), unused_end))
+        Ok(Reply::Events(Events(Arc::new(batch)), from))
     }
 
     /// Whether the event with this sequence is intact in the log of the replica with this id.

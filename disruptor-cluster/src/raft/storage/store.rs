@@ -72,18 +72,6 @@ pub(crate) struct Store {
     pub(crate) salvaged_end: Option<SalvagedEnd>,
 }
 
-/// Whether the `stored` checkpoint was copied here from another disk or directory. `current` describes the
-/// disk and the directories as they are now.
-fn is_from_copy(stored: &Checkpoint, current: &Checkpoint) -> bool {
-    // A birth is a directory's creation time, which copying changes.
-    let [stored_node_birth, stored_replica_birth] = stored.births;
-    let [node_birth, replica_birth] = current.births;
-    // Detect only a replica's directory that was copied without the node's directory around it. Copies of a
-    // whole node are left to `DiskIdentity`.
-    let is_copied_alone = replica_birth != stored_replica_birth && node_birth == stored_node_birth;
-    stored.disk != current.disk || is_copied_alone
-}
-
 /// Whether a directory exists and isn't empty.
 fn has_entries(directory: &Path) -> io::Result<bool> {
     match fs::read_dir(directory) {
@@ -98,7 +86,10 @@ impl ReplicaDirectory {
     /// the same name is first moved aside. `report` gets the lines for the application's log.
     pub(crate) fn open(&self, repair: Repair, report: &mut dyn FnMut(Line)) -> io::Result<Store> {
         self.undo_or_finish_replacement(report)?;
-        let replica_file = self.read_replica_file()?;
+        let replica_file = match ReplicaFile::read(&self.directory) {
+            Err(error) if error.kind() == ErrorKind::InvalidData => None,
+            read => read?,
+        };
         if replica_file.as_ref().is_some_and(|file| file.id != self.key.id) {
             self.move_aside_and_report("it belongs to another pipeline with the same name", report)?;
             return self.open(Repair::Nothing, report);
@@ -116,14 +107,6 @@ impl ReplicaDirectory {
         // inferred from `replica.json`, and a rewritten file would give the wrong answer.
         self.rewrite_replica_file_if_damaged(&mut |repair| report(Line::Repair(repair)))?;
         self.open_from(checkpoint, report)
-    }
-
-    /// Returns the contents of `replica.json`, or `None` if the file is missing or damaged.
-    fn read_replica_file(&self) -> io::Result<Option<ReplicaFile>> {
-        match ReplicaFile::read(&self.directory) {
-            Err(error) if error.kind() == ErrorKind::InvalidData => Ok(None),
-            read => read,
-        }
     }
 
     /// Returns the checkpoint with which the replica opens. If the stored one can't be trusted, or `repair`
@@ -150,8 +133,14 @@ impl ReplicaDirectory {
         if let Some(mut stored) = stored {
             // The replica keeps its events, and so their past.
             inferred.past = stored.past;
-            reason = reason
-                .or(is_from_copy(&stored, &inferred).then_some("its directory is a copy, or was restored"));
+            // A birth is a directory's creation time, which copying changes.
+            let [stored_node_birth, stored_replica_birth] = stored.births;
+            let [node_birth, replica_birth] = births;
+            // Detect only a replica's directory that was copied without the node's directory around it.
+            // Copies of a whole node are left to `DiskIdentity`.
+            let is_copied_alone = replica_birth != stored_replica_birth && node_birth == stored_node_birth;
+            let is_copy = stored.disk != inferred.disk || is_copied_alone;
+            reason = reason.or(is_copy.then_some("its directory is a copy, or was restored"));
             if reason.is_none() {
                 // If the node's whole directory may be a copy, `DiskIdentity` decides.
                 if std::mem::replace(&mut stored.births, births) != births {
@@ -182,8 +171,7 @@ impl ReplicaDirectory {
         if !was_replicated {
             return Ok(Past::Local);
         }
-        let has_run_on_raft = !self.list_logs()?.is_empty();
-        if has_run_on_raft {
+        if !self.list_logs()?.is_empty() {
             // `Past::Raft` needs the id of the Raft log, which can't be inferred without the checkpoint.
             return Ok(Past::Nothing);
         }
@@ -409,8 +397,7 @@ impl ReplicaDirectory {
         let prepared = old_raft.join(PREPARED_DIRECTORY);
         let old_log = old_raft.join(log_name(replica));
         let new_log = prepared.join(RAFT_DIRECTORY).join(log_name(replica));
-        let must_move_log = old_log.try_exists()? && !new_log.try_exists()?;
-        if must_move_log {
+        if old_log.try_exists()? && !new_log.try_exists()? {
             files::rename(&old_log, &new_log)?;
         } else {
             // An interrupted attempt may have moved the log without making that durable.
@@ -456,7 +443,23 @@ impl Store {
     ) -> io::Result<()> {
         // Any entry in the old logs may have been acknowledged, so commit them all.
         if let Some(end_at_opening) = self.salvaged_end {
-            self.commit_salvaged_events(replica_directory, end_at_opening).await?;
+            let replica = self.replica;
+            let committed = self.stream.committed();
+            let found = replica_directory
+                .unblock(move |replica_directory| replica_directory.salvage_logs(replica, committed))
+                .await?;
+            let salvaged = match found {
+                Some(salvaged) if salvaged.end >= end_at_opening => salvaged,
+                // Fewer events are readable now than at the opening. The cause might be a temporary read
+                // error that only looks like damage, so fail rather than give up those events. The next
+                // opening finds out what is left.
+                _ => {
+                    return Err(io::Error::other("some events in its former Raft log can no longer be read"));
+                }
+            };
+            for batch in &salvaged.batches {
+                self.machine.stream.commit(batch).map_err(io::Error::other)?;
+            }
         }
         let entries: Vec<_> = self.machine.log.state().entries().cloned().collect();
         for entry in entries {
@@ -480,39 +483,13 @@ impl Store {
         self.machine.unblock(Shared::end_catch_up).await
     }
 
-    /// Commits the events that continue the stream in the Raft logs of the replica's earlier ids.
-    /// `end_at_opening` is where those events ended when the replica was opened.
-    async fn commit_salvaged_events(
-        &self,
-        replica_directory: &Arc<ReplicaDirectory>,
-        end_at_opening: SalvagedEnd,
-    ) -> io::Result<()> {
-        let replica = self.replica;
-        let committed = self.stream.committed();
-        let found = replica_directory
-            .unblock(move |replica_directory| replica_directory.salvage_logs(replica, committed))
-            .await?;
-        let salvaged = match found {
-            Some(salvaged) if salvaged.end >= end_at_opening => salvaged,
-            // Fewer events are readable now than at the opening. The cause might be a temporary read error
-            // that only looks like damage, so fail rather than give up those events. The next opening finds
-            // out what is left.
-            _ => return Err(io::Error::other("some events in its former Raft log can no longer be read")),
-        };
-        for batch in &salvaged.batches {
-            self.machine.stream.commit(batch).map_err(io::Error::other)?;
-        }
-        Ok(())
-    }
-
     /// Closes the replica's files. openraft must have stopped already. `release_stream` must make the
     /// application stop using the stream.
     pub(crate) fn close(self, release_stream: impl FnOnce()) {
         let Self { stream, machine, .. } = self;
         // Let the stream close without waiting for Raft to commit its remaining events.
         machine.stream.detach();
-        let has_uncommitted_events = stream.next_sequence() > stream.committed();
-        if has_uncommitted_events {
+        if stream.next_sequence() > stream.committed() {
             // These events will never be committed here. Close the stream for all its handles before
             // `release_stream`, so that the application stops waiting for them.
             stream.clone().close();

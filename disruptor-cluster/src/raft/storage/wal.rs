@@ -153,8 +153,7 @@ fn bridge_gap(directory: &Path, damaged: &Path, first_needed: Sequence) -> Resul
     let Some(gap) = salvage.find_gap(damaged)? else { return Ok(false) };
     let lost_chunks = gap.events();
     // If no intact chunk follows the gap, its real end is unknown, so it may include needed records.
-    let is_before_needed = !gap.is_at_end() && lost_chunks.end <= first_needed;
-    if !is_before_needed {
+    if gap.is_at_end() || lost_chunks.end > first_needed {
         return Ok(false);
     }
     // One empty chunk replaces each lost one, so that the later chunks keep their sequences.
@@ -162,19 +161,13 @@ fn bridge_gap(directory: &Path, damaged: &Path, first_needed: Sequence) -> Resul
     let mut patch = Patch::begin(salvage, gap)?;
     patch.append(&empty_chunks)?;
     patch.finish()?;
-    remove_cut_files(directory);
-    Ok(true)
-}
-
-/// Tries to remove the damaged files that a repair of the journal has kept as `*.cut`. An operator may want
-/// such files from a stream, but has no use for those of a Raft log.
-fn remove_cut_files(directory: &Path) {
-    let Ok(entries) = std::fs::read_dir(directory) else { return };
-    for entry in entries.flatten() {
+    // The repair keeps the damaged files as `*.cut`, but an operator has no use for those of a Raft log.
+    for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.path().extension().is_some_and(|extension| extension == "cut") {
             let _ = std::fs::remove_file(entry.path());
         }
     }
+    Ok(true)
 }
 
 /// Checks that a log could be opened again, and has its records up to `end`. If not, returns a description of
@@ -203,7 +196,7 @@ fn find_damaged_spare(directory: &Path, end: Sequence) -> Option<PathBuf> {
     let is_in_head = damage.offset < SEGMENT_HEAD_BYTES && damage.path.is_file();
     // If those earlier segments have all the records, the damaged segment has none.
     let has_all_records = intact_part.next_sequence() >= end;
-    if is_in_head && has_all_records { Some(damage.path) } else { None }
+    (is_in_head && has_all_records).then_some(damage.path)
 }
 
 /// Returns the intact records of a log that may be damaged. Fails if anything but damage keeps them from
@@ -211,11 +204,7 @@ fn find_damaged_spare(directory: &Path, end: Sequence) -> Option<PathBuf> {
 pub(crate) fn salvage(directory: &Path) -> io::Result<Vec<Record>> {
     let mut joiner = ChunkJoiner::default();
     let mut records = Vec::new();
-    let add_chunk = |sequence, chunk: &[u8]| {
-        if let Some(record) = joiner.add(sequence, chunk) {
-            records.push(record);
-        }
-    };
+    let add_chunk = |sequence, chunk: &[u8]| records.extend(joiner.add(sequence, chunk));
     let read = open_salvage(directory).and_then(|salvage| salvage.read_all(add_chunk));
     match read {
         Err(error) if !is_loss(&error) => Err(io::Error::other(error)),
@@ -237,9 +226,7 @@ impl ChunkJoiner {
     /// Adds the next readable chunk. Returns a record if this chunk completes one that can be decoded.
     fn add(&mut self, sequence: Sequence, chunk: &[u8]) -> Option<Record> {
         let (flags, bytes) = chunk.split_first()?;
-        let is_first_chunk = flags & FIRST != 0;
-        let is_last_chunk = flags & LAST != 0;
-        if is_first_chunk {
+        if flags & FIRST != 0 {
             self.record = Some(Vec::new());
         } else if sequence != self.expected {
             self.record = None;
@@ -248,28 +235,11 @@ impl ChunkJoiner {
         // The chunks of a record that has lost an earlier chunk are skipped.
         let record = self.record.as_mut()?;
         record.extend_from_slice(bytes);
-        if !is_last_chunk {
+        if flags & LAST == 0 {
             return None;
         }
-        let complete = self.record.take()?;
-        postcard::from_bytes(&complete).ok()
+        postcard::from_bytes(&self.record.take()?).ok()
     }
-}
-
-/// Returns the size of the file system that holds this directory's parent, if it can be found out.
-fn size_of_disk(directory: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(directory.parent()?).ok()?;
-    Some(disk.f_blocks.saturating_mul(disk.f_frsize))
-}
-
-/// Returns the options of a log in this directory that keeps its records since `first_needed`.
-fn journal_options(directory: &Path, first_needed: Sequence) -> Options {
-    let disk_bytes = size_of_disk(directory).unwrap_or(u64::MAX);
-    let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail);
-    // Retention also keeps files that are no longer needed, within `kept_bytes`, so that the log can reuse
-    // them.
-    let kept_bytes = KEPT_BYTES.min(disk_bytes / 64);
-    options.keep_from(first_needed).retention(Retention::Size(kept_bytes))
 }
 
 /// Joins the chunks since `first_needed` into records, and passes each to `load` with the sequence of its
@@ -305,13 +275,7 @@ fn append_chunks(journal: &mut Journal, record: &[u8], is_last_record: bool) -> 
     let chunk_count = record.len().div_ceil(CHUNK_BYTES);
     for (index, chunk) in record.chunks(CHUNK_BYTES).enumerate() {
         let is_last_chunk = index + 1 == chunk_count;
-        let mut flags = 0_u8;
-        if index == 0 {
-            flags |= FIRST;
-        }
-        if is_last_chunk {
-            flags |= LAST;
-        }
+        let flags = if index == 0 { FIRST } else { 0 } | if is_last_chunk { LAST } else { 0 };
         let put = |into: &mut Encoder<'_>| {
             into.put(&[flags]);
             into.put(chunk);
@@ -320,15 +284,6 @@ fn append_chunks(journal: &mut Journal, record: &[u8], is_last_record: bool) -> 
         journal.append_with(is_last_record && is_last_chunk, put).map_err(to_io_error)?;
     }
     Ok(())
-}
-
-/// Deletes the files that a closed journal no longer needs, by opening it once with a retention age of zero.
-/// The records that `options` protects with `keep_from` stay.
-fn erase_files(options: Options, directory: &Path) -> Result<(), Error> {
-    let keep_nothing = options.retention(Retention::Age(Duration::ZERO));
-    let mut journal = keep_nothing.open(directory)?;
-    journal.apply_retention()?;
-    journal.close()
 }
 
 impl Wal {
@@ -343,7 +298,15 @@ impl Wal {
         open_logs: &Arc<OpenLogs>,
         load: impl FnMut(Sequence, Record),
     ) -> io::Result<(Self, Sequence)> {
-        let options = journal_options(directory, first_needed);
+        let disk_bytes = directory
+            .parent()
+            .and_then(|parent| rustix::fs::statvfs(parent).ok())
+            .map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize));
+        let options = Options::new().start_small(true).fill_disk_closely(true).check(Check::Tail);
+        // Retention also keeps files that are no longer needed, within `kept_bytes`, so that the log can
+        // reuse them.
+        let kept_bytes = KEPT_BYTES.min(disk_bytes / 64);
+        let options = options.keep_from(first_needed).retention(Retention::Size(kept_bytes));
         let journal = open_journal(&options, directory, first_needed).map_err(to_io_error)?;
         let end = journal.next_sequence();
         if end < known_end {
@@ -371,7 +334,16 @@ impl Wal {
                 (journal, self.open_logs.upgrade())
             }
         };
-        self.append_records(&mut journal, records)?;
+        for (index, record) in records.iter().enumerate() {
+            self.buffer.clear();
+            self.buffer = encode(record, std::mem::take(&mut self.buffer));
+            append_chunks(&mut journal, &self.buffer, index + 1 == records.len())?;
+        }
+        // Don't keep the memory that an unusually large record has needed.
+        if self.buffer.capacity() > MAX_KEPT_BUFFER_BYTES {
+            self.buffer = Vec::new();
+        }
+
         let end = journal.next_sequence();
         self.files = Some(Files::Open(journal, open_token));
         // A log that was opened only for a write without events, such as a vote, is idle. If too many logs
@@ -388,20 +360,6 @@ impl Wal {
         // Each open log holds one strong reference. Count them before `upgrade` adds another.
         let open = self.open_logs.strong_count();
         self.open_logs.upgrade().is_some_and(|logs| open > logs.max)
-    }
-
-    fn append_records(&mut self, journal: &mut Journal, records: &[Record]) -> io::Result<()> {
-        for (index, record) in records.iter().enumerate() {
-            self.buffer.clear();
-            self.buffer = encode(record, std::mem::take(&mut self.buffer));
-            let is_last_record = index + 1 == records.len();
-            append_chunks(journal, &self.buffer, is_last_record)?;
-        }
-        // Don't keep the memory that an unusually large record has needed.
-        if self.buffer.capacity() > MAX_KEPT_BUFFER_BYTES {
-            self.buffer = Vec::new();
-        }
-        Ok(())
     }
 
     /// Lets retention remove the records before this one.
@@ -421,7 +379,10 @@ impl Wal {
         }
         self.erased_at = Some(Instant::now());
         self.while_closed(first_needed, |options, directory| {
-            erase_files(options, directory).map_err(to_io_error)
+            // Opening the journal with a retention age of zero deletes all that `keep_from` doesn't protect.
+            let mut journal =
+                options.retention(Retention::Age(Duration::ZERO)).open(directory).map_err(to_io_error)?;
+            journal.apply_retention().and_then(|_| journal.close()).map_err(to_io_error)
         })
     }
 
@@ -455,8 +416,7 @@ impl Wal {
         change: impl FnOnce(Options, &Path) -> io::Result<()>,
     ) -> io::Result<()> {
         self.suspend()?;
-        let suspended = self.files.take().ok_or_else(closed)?;
-        drop(suspended);
+        drop(self.files.take().ok_or_else(closed)?);
         let options = self.options.clone().keep_from(first_needed);
         let changed = change(options.clone(), &self.directory);
         // Open the journal again even if the change has failed, so that the log stays usable.

@@ -136,29 +136,23 @@ struct Appends<'a, S> {
     has_failed: bool,
 }
 
-/// Returns how long a follower may go without hearing of a commit. Large entries allow a longer time.
-#[inline]
-fn commit_delay(request: &AppendEntriesRequest<Types>) -> Duration {
-    let is_bulk = request.entries.iter().any(|entry| content_bytes(entry) >= BULK_BYTES);
-    if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY }
-}
-
-#[inline]
-fn has_uncommitted(request: &AppendEntriesRequest<Types>) -> bool {
-    let Some(last) = request.entries.last() else { return false };
-    let Some(last_committed) = request.leader_commit else { return true };
-    last.log_id > last_committed
-}
-
 impl<S> Appends<'_, S> {
     fn send(&mut self, request: AppendEntriesRequest<Types>) {
         assert!(self.encoding.is_none(), "no append overtakes a large one");
         let vote = request.vote.into();
         let bytes: usize = request.entries.iter().map(content_bytes).sum();
-        let delay = commit_delay(&request);
+        let is_bulk = request.entries.iter().any(|entry| content_bytes(entry) >= BULK_BYTES);
+        let delay = if is_bulk { BULK_COMMIT_DELAY } else { COMMIT_DELAY };
         let now = Instant::now();
-        // This may delay the following requests, but never this one.
-        self.pause_if_trailing(&request, bytes, now + delay);
+        // A pause lets a follower that trails get several batches in one request. It may delay the following
+        // requests, but never this one.
+        if let Some(trailing) = &mut self.trailing {
+            let log = &self.client.network.log;
+            let reaches_end_of_log =
+                request.entries.last().is_some_and(|last| Some(last.log_id.into()) == log.state().last());
+            // A pause helps only if no more entries are waiting already, and the requests are still small.
+            trailing.paused_until = (reaches_end_of_log && bytes < MAX_TRAILING_BYTES).then_some(now + delay);
+        }
         let committed = self.announce_commit_if_due(&request, now, delay);
         let previous = request.prev_log_id.map(Into::into);
         let entries = request.entries.into_iter().map(Into::into).collect();
@@ -166,8 +160,17 @@ impl<S> Appends<'_, S> {
         // service has checked on the leader, so that the follower needn't check them again.
         let checked = self.client.network.log.stream().checked();
         let append = Protocol::Append { vote, previous, entries, committed, checked };
-        let reply =
-            if bytes < LARGE_BYTES { self.client.send(&self.link, append) } else { self.send_large(append) };
+        let reply = if bytes < LARGE_BYTES {
+            self.client.send(&self.link, append)
+        } else {
+            // On Raft's thread, the encoding would hold up all groups and connections of this node.
+            let request = self.client.request(append);
+            let link = Arc::clone(&self.link);
+            let (number, reply) = link.begin_call();
+            let job = self.client.network.endpoint.world.unblock(move || link.send_large(number, &request));
+            self.encoding = Some(job.boxed());
+            reply
+        };
         if self.in_flight.is_empty() {
             self.oldest_since = now;
         }
@@ -175,17 +178,6 @@ impl<S> Appends<'_, S> {
         self.in_flight.push_back(Flight { reply, vote, acknowledged_end, bytes });
         self.bytes_in_flight += bytes;
         self.delayed_announcement = None;
-    }
-
-    /// Encodes and queues a large append on another thread, and returns the future of the reply. On Raft's
-    /// thread, the encoding would hold up all groups and connections of this node.
-    fn send_large(&mut self, append: Protocol) -> Pending {
-        let request = self.client.request(append);
-        let link = Arc::clone(&self.link);
-        let (number, reply) = link.begin_call();
-        let job = self.client.network.endpoint.world.unblock(move || link.send_large(number, &request));
-        self.encoding = Some(job.boxed());
-        reply
     }
 
     /// Polls the job that encodes a large request, and returns true if it has ended or there is none.
@@ -197,19 +189,6 @@ impl<S> Appends<'_, S> {
             self.encoding = None;
         }
         self.encoding.is_none()
-    }
-
-    /// Decides whether the requests after `request` must wait until `end`, so that the follower then gets
-    /// several batches in one request. `bytes` is the size of `request`.
-    #[inline]
-    fn pause_if_trailing(&mut self, request: &AppendEntriesRequest<Types>, bytes: usize, end: Instant) {
-        let Some(trailing) = &mut self.trailing else { return };
-        let log = &self.client.network.log;
-        let reaches_end_of_log =
-            request.entries.last().is_some_and(|last| Some(last.log_id.into()) == log.state().last());
-        let is_small = bytes < MAX_TRAILING_BYTES;
-        // A pause helps only if no more entries are waiting already, and the requests are still small.
-        trailing.paused_until = if reaches_end_of_log && is_small { Some(end) } else { None };
     }
 
     /// Returns the id of the last committed entry, if the message for `request` should announce it to the
@@ -224,7 +203,8 @@ impl<S> Appends<'_, S> {
         // Each announcement wakes the follower, so skip this one if the last was less than `delay` ago. But a
         // later request must make up for it. One is sure to follow if `request` has uncommitted entries,
         // because their commit causes another request.
-        let will_another_follow = has_uncommitted(request);
+        let will_another_follow =
+            request.entries.last().is_some_and(|last| Some(last.log_id) > request.leader_commit);
         if will_another_follow && self.last_announced_at.is_some_and(|at| now - at < delay) {
             return None;
         }
@@ -309,12 +289,12 @@ impl<S> Appends<'_, S> {
             // A request without entries only announces a commit. Delay it briefly, in case a request with
             // entries follows and replaces it.
             if request.entries.is_empty() {
-                let due = match self.delayed_announcement.take() {
-                    // Keep the earlier due time, so that a series of requests without entries can't delay the
-                    // announcement forever.
-                    Some(replaced) => replaced.due,
-                    None => Instant::now() + COMMIT_DELAY,
-                };
+                // Keep the earlier due time, so that a series of requests without entries can't delay the
+                // announcement forever.
+                let due = self
+                    .delayed_announcement
+                    .take()
+                    .map_or_else(|| Instant::now() + COMMIT_DELAY, |it| it.due);
                 self.delayed_announcement = Some(DelayedAnnouncement { request, due });
             } else {
                 self.send(request);
@@ -328,46 +308,18 @@ impl<S> Appends<'_, S> {
         Some(self.oldest_since + APPEND_TIMEOUT + transfer_time)
     }
 
-    #[inline]
-    fn poll_oldest_reply(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Reply>> {
-        match self.in_flight.front_mut() {
-            Some(oldest) => oldest.reply.poll_unpin(context),
-            None => Poll::Pending,
-        }
-    }
-
-    #[inline]
-    fn next_due(&self) -> Option<Instant> {
-        let announcement_due = self.delayed_announcement.as_ref().map(|delayed| delayed.due);
-        [self.reply_deadline(), announcement_due, self.paused_until()].into_iter().flatten().min()
-    }
-
     /// Does whatever is due at `now`. Fails if the oldest request in flight has timed out.
     fn do_due_work(&mut self, now: Instant) -> io::Result<()> {
         if self.reply_deadline().is_some_and(|deadline| deadline <= now) {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        if let Some(trailing) = &mut self.trailing
-            && trailing.paused_until.is_some_and(|until| until <= now)
-        {
-            trailing.paused_until = None;
+        if let Some(trailing) = &mut self.trailing {
+            trailing.paused_until.take_if(|until| *until <= now);
         }
         if let Some(delayed) = self.delayed_announcement.take_if(|delayed| delayed.due <= now) {
             self.send(delayed.request);
         }
         Ok(())
-    }
-
-    /// Polls the timer, which fires at `due` or earlier.
-    fn poll_timer(&mut self, due: Instant, context: &mut Context<'_>) -> Poll<()> {
-        // Setting the timer costs a system call, so do it only if the timer would fire after `due`, or has
-        // already fired before `due`. A timer that is merely set too early is left to fire.
-        let is_too_late = due < self.timer.deadline();
-        let has_fired_early = self.timer.is_elapsed() && due > self.timer.deadline();
-        if is_too_late || has_fired_early {
-            self.timer.as_mut().reset(due);
-        }
-        self.timer.as_mut().poll(context)
     }
 }
 
@@ -383,15 +335,27 @@ impl<S: Stream<Item = AppendEntriesRequest<Types>> + Unpin> Stream for Appends<'
         }
         loop {
             this.send_ready_requests(context);
-            if let Poll::Ready(reply) = this.poll_oldest_reply(context) {
+            if let Some(oldest) = this.in_flight.front_mut()
+                && let Poll::Ready(reply) = oldest.reply.poll_unpin(context)
+            {
                 let appended = this.finish_oldest(reply).map_err(|error| this.end_with_error(error));
                 return Poll::Ready(Some(appended));
             }
-            let Some(due) = this.next_due() else {
+            let announcement_due = this.delayed_announcement.as_ref().map(|delayed| delayed.due);
+            let Some(due) =
+                [this.reply_deadline(), announcement_due, this.paused_until()].into_iter().flatten().min()
+            else {
                 // Nothing is in flight or delayed, so only openraft can bring more work.
                 return if this.input.is_done() { Poll::Ready(None) } else { Poll::Pending };
             };
-            ready!(this.poll_timer(due, context));
+            // Setting the timer costs a system call, so do it only if the timer would fire after `due`, or
+            // has already fired before `due`. A timer that is merely set too early is left to fire.
+            let is_too_late = due < this.timer.deadline();
+            let has_fired_early = this.timer.is_elapsed() && due > this.timer.deadline();
+            if is_too_late || has_fired_early {
+                this.timer.as_mut().reset(due);
+            }
+            ready!(this.timer.as_mut().poll(context));
             if let Err(timeout) = this.do_due_work(Instant::now()) {
                 return Poll::Ready(Some(Err(this.end_with_error(timeout))));
             }

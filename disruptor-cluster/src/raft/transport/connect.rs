@@ -130,7 +130,9 @@ impl Endpoint {
         let connected = self.peers.connected.borrow();
         let mut known = Vec::new();
         for (address, state) in lock(&self.peers.addresses).iter() {
-            if connected.contains_key(address) || has_dialled_in_lately(state) {
+            if connected.contains_key(address)
+                || state.dialled_in_at.is_some_and(|at| at.elapsed() < ADDRESS_LIFETIME)
+            {
                 known.push(address.clone());
             }
         }
@@ -150,20 +152,14 @@ impl Endpoint {
     async fn dial(self: &Arc<Self>, address: &str, max_silence: Duration) -> io::Result<(Socket, Greeting)> {
         let opening = self.world.dial(address).await?;
         let own = self.greeting(max_silence);
-        let (socket, peer) = exchange_greetings(opening, &own).await?;
+        let exchange = async {
+            let mut socket = opening.await?;
+            write_greeting(&mut socket, &own).await?;
+            read_greeting(&mut socket).await.map(|peer| (socket, peer))
+        };
+        let timed_out = |_| io::Error::new(ErrorKind::TimedOut, "it doesn't respond");
+        let (socket, peer) = timeout(OPEN_TIMEOUT, exchange).await.map_err(timed_out)??;
         self.refuse_other_cluster_or_same_id(&peer)?;
-        self.refuse_outdated_disks(&own, &peer)?;
-        // If this disk turns out to be a copy, `settle_doubt` lets it keep its id only if every voter has
-        // vouched for it.
-        self.identity.record_vouched_by(peer.lineage.disk);
-        for address in &peer.known {
-            self.ensure_dialling(address);
-        }
-        Ok((socket, peer))
-    }
-
-    /// Fails if either node's disk is an outdated copy. If this node's is, it takes a new id.
-    fn refuse_outdated_disks(&self, own: &Greeting, peer: &Greeting) -> io::Result<()> {
         // A greeting's `is_outdated` is about the disk of its receiver.
         if peer.is_outdated {
             // The peer may have compared the `own` greeting with this node's later pings, from another
@@ -178,10 +174,17 @@ impl Endpoint {
         let is_peer_outdated = !self.identity.remember_unless_outdated(&peer.lineage);
         // This node's disk may have taken a new id above, or because of another connection. The `own`
         // greeting then names the wrong id.
-        if is_peer_outdated || self.has_new_id_since(own) {
+        if is_peer_outdated || self.has_new_id_since(&own) {
             return Err(io::Error::other("one of the two disks is an outdated copy"));
         }
-        Ok(())
+
+        // If this disk turns out to be a copy, `settle_doubt` lets it keep its id only if every voter has
+        // vouched for it.
+        self.identity.record_vouched_by(peer.lineage.disk);
+        for address in &peer.known {
+            self.ensure_dialling(address);
+        }
+        Ok((socket, peer))
     }
 
     fn has_new_id_since(&self, own: &Greeting) -> bool {
@@ -219,7 +222,11 @@ impl Endpoint {
     ) -> io::Error {
         let make_ping = || self.identity.stamp();
         let read_message = |number: u64, body: Bytes| match number {
-            PING => self.remember_stamp_in_ping(peer, &body),
+            PING => {
+                if let Ok(stamp) = postcard::from_bytes(&body) {
+                    self.identity.remember_stamp(peer.lineage.disk, stamp);
+                }
+            }
             _ => receive(number, body),
         };
         // The peer knows this node by the id in its greeting, so a new id needs a new connection.
@@ -232,12 +239,6 @@ impl Endpoint {
         }
     }
 
-    fn remember_stamp_in_ping(&self, peer: &Greeting, body: &[u8]) {
-        if let Ok(stamp) = postcard::from_bytes(body) {
-            self.identity.remember_stamp(peer.lineage.disk, stamp);
-        }
-    }
-
     /// Returns the connection for bulk data to a peer, and dials it first if none is open. It is a second
     /// connection, beside the peer's `link`.
     pub(crate) async fn bulk_link(self: &Arc<Self>, peer: &Peer) -> io::Result<Arc<Link>> {
@@ -247,8 +248,7 @@ impl Endpoint {
         }
         let (socket, greeting) = self.dial(&peer.address, BULK_TIMEOUT).await?;
         // Another node may have this address by now, or the peer's disk may have taken a new id.
-        let is_same_disk = greeting.lineage.disk == peer.member.disk;
-        if !is_same_disk {
+        if greeting.lineage.disk != peer.member.disk {
             return Err(not_connected());
         }
         let link = Arc::<Link>::default();
@@ -316,17 +316,8 @@ impl Endpoint {
         let is_peer_outdated = !self.identity.remember_unless_outdated(&peer.lineage);
         let own = Greeting { is_outdated: is_peer_outdated, ..self.greeting(max_silence) };
         write_greeting(&mut socket, &own).await?;
-        self.dial_back(&peer.address, is_peer_outdated);
-        // If this node has taken a new id meanwhile, the greeting that it has sent names the wrong id.
-        if is_peer_outdated || self.has_new_id_since(&own) {
-            return Err(not_connected());
-        }
-        Ok((socket, peer))
-    }
-
-    fn dial_back(self: &Arc<Self>, address: &str, is_peer_outdated: bool) {
-        self.ensure_dialling(address);
-        self.peers.update(address, |state| {
+        self.ensure_dialling(&peer.address);
+        self.peers.update(&peer.address, |state| {
             state.dialled_in_at = Some(Instant::now());
             // The peer is evidently up, so end the backoff and dial it at once. Don't do so for an outdated
             // peer: two nodes that refuse each other would make each other dial without a pause.
@@ -334,6 +325,11 @@ impl Endpoint {
                 state.retry.notify_one();
             }
         });
+        // If this node has taken a new id meanwhile, the greeting that it has sent names the wrong id.
+        if is_peer_outdated || self.has_new_id_since(&own) {
+            return Err(not_connected());
+        }
+        Ok((socket, peer))
     }
 
     /// Runs an accepted connection, with a task for each request. The tasks end with the connection.
@@ -345,35 +341,12 @@ impl Endpoint {
         let caller = Arc::new(peer.member());
         let mut tasks = JoinSet::new();
         let start_task = |number, request| {
-            remove_finished(&mut tasks);
+            // The set would otherwise keep the tasks that have finished.
+            while tasks.try_join_next().is_some() {}
             let incoming = Incoming { caller: Arc::clone(&caller), link: Arc::clone(&link), number, request };
             // The runtime has one thread, and starts tasks in order. So appends reach openraft in order.
             tasks.spawn(respond(incoming));
         };
         self.run_link(&link, socket, peer, start_task).await;
-    }
-}
-
-fn has_dialled_in_lately(address: &Address) -> bool {
-    address.dialled_in_at.is_some_and(|at| at.elapsed() < ADDRESS_LIFETIME)
-}
-
-/// Fails if opening the connection and the exchange take longer than `OPEN_TIMEOUT`.
-async fn exchange_greetings(opening: Opening, own: &Greeting) -> io::Result<(Socket, Greeting)> {
-    let exchange = async {
-        let mut socket = opening.await?;
-        write_greeting(&mut socket, own).await?;
-        read_greeting(&mut socket).await.map(|peer| (socket, peer))
-    };
-    match timeout(OPEN_TIMEOUT, exchange).await {
-        Ok(exchanged) => exchanged,
-        Err(_elapsed) => Err(io::Error::new(ErrorKind::TimedOut, "it doesn't respond")),
-    }
-}
-
-/// Removes the tasks that have finished, which the set would otherwise keep.
-fn remove_finished(tasks: &mut JoinSet<()>) {
-    while let Some(result) = tasks.try_join_next() {
-        drop(result);
     }
 }

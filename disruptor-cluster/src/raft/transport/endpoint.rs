@@ -129,12 +129,8 @@ impl Endpoint {
 
     /// Returns the problem's text, followed by any known reasons why this node lacks connections.
     pub(crate) fn with_causes(&self, problem: String) -> String {
-        let mut causes = Vec::new();
-        if let Some(obstacle) = self.world.obstacle() {
-            causes.push(obstacle);
-        }
-        let any_error = |_: &io::Error| true;
-        causes.extend(self.peers.failures(any_error));
+        let mut causes = Vec::from_iter(self.world.obstacle());
+        causes.extend(self.peers.failures(|_| true));
         if causes.is_empty() { problem } else { format!("{problem} ({})", causes.join("; ")) }
     }
 
@@ -144,32 +140,24 @@ impl Endpoint {
         learned.into_iter().any(|(disk, known)| known == address && (self.may_be_member)(disk))
     }
 
-    /// Updates the learned addresses in memory, and returns them. Forgets the addresses of former members,
-    /// and adds those of the connected peers. Addresses that are already in the settings are left out.
-    fn update_learned_addresses(&self) -> Learned {
-        let mut learned = lock(&self.learned_addresses).clone();
-        learned.peers.retain(|disk, _| (self.may_be_member)(*disk));
-        for peer in self.peers.all() {
-            learned.peers.insert(peer.member.disk, peer.address.clone());
-        }
-        let is_in_settings = |address: &String| self.settings.peers.values().any(|known| known == address);
-        learned.peers.retain(|_, address| !is_in_settings(address));
-        lock(&self.learned_addresses).clone_from(&learned);
-        learned
-    }
-
     /// After a restart, this node needs the file to find the members that aren't in its settings.
     pub(super) async fn keep_saving_learned_addresses(self: Arc<Self>) {
         let mut connected = self.peers.connected.subscribe();
         let mut stored = lock(&self.learned_addresses).clone();
         loop {
-            let learned = self.update_learned_addresses();
+            // Forget former members, and leave out the addresses that the settings have.
+            let mut learned = lock(&self.learned_addresses).clone();
+            learned.peers.retain(|disk, _| (self.may_be_member)(*disk));
+            for peer in self.peers.all() {
+                learned.peers.insert(peer.member.disk, peer.address.clone());
+            }
+            let is_in_settings =
+                |address: &String| self.settings.peers.values().any(|known| known == address);
+            learned.peers.retain(|_, address| !is_in_settings(address));
+            lock(&self.learned_addresses).clone_from(&learned);
             if learned != stored {
                 let directory = self.settings.directory.clone();
-                let write = move || -> io::Result<Learned> {
-                    learned.write(&directory)?;
-                    Ok(learned)
-                };
+                let write = move || learned.write(&directory).map(|()| learned);
                 // After a failure, the next change of a connection tries again.
                 if let Ok(written) = self.world.unblock(write).await {
                     stored = written;

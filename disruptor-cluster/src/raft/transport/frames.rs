@@ -138,8 +138,7 @@ fn receive_whole_frames(buffer: &mut BytesMut, receive: &mut impl FnMut(u64, Byt
         }
         let body = buffer.split_to(frame_bytes).freeze().slice(HEAD_BYTES..);
         receive(number, body);
-        let is_huge_frame = frame_bytes > 16 * BUFFER_BYTES;
-        if is_huge_frame {
+        if frame_bytes > 16 * BUFFER_BYTES {
             // Copy the remaining bytes into a new buffer. They share an allocation with the large frame, and
             // would keep that memory from being freed.
             *buffer = BytesMut::from(&buffer[..]);

@@ -52,18 +52,6 @@ pub(crate) async fn write_greeting(socket: &mut Socket, greeting: &Greeting) -> 
 
 /// Reads what `write_greeting` sends: `MAGIC`, the greeting's length, and the greeting.
 pub(crate) async fn read_greeting(socket: &mut Socket) -> io::Result<Greeting> {
-    read_magic(socket).await?;
-    let length = socket.read_u32_le().await?;
-    if length > MAX_GREETING_BYTES {
-        return Err(other_protocol());
-    }
-    let mut body = vec![0; length as usize];
-    socket.read_exact(&mut body).await?;
-    postcard::from_bytes(&body).map_err(|_| other_protocol())
-}
-
-/// Reads `MAGIC`, and fails at the first byte that differs.
-async fn read_magic(socket: &mut Socket) -> io::Result<()> {
     // Check each byte as it arrives, so that a mismatch is noticed without waiting for more. For example, a
     // peer that speaks TLS differs in its first byte, and is itself waiting for a response.
     for (index, expected) in MAGIC.into_iter().enumerate() {
@@ -77,7 +65,14 @@ async fn read_magic(socket: &mut Socket) -> io::Result<()> {
             return Err(other_protocol());
         }
     }
-    Ok(())
+
+    let length = socket.read_u32_le().await?;
+    if length > MAX_GREETING_BYTES {
+        return Err(other_protocol());
+    }
+    let mut body = vec![0; length as usize];
+    socket.read_exact(&mut body).await?;
+    postcard::from_bytes(&body).map_err(|_| other_protocol())
 }
 
 fn other_protocol() -> io::Error {

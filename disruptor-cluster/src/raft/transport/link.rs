@@ -150,28 +150,18 @@ impl Link {
         let silent_pings = AtomicU32::new(0);
         // Relaxed: only this task uses the counter.
         let reset_silence = || silent_pings.store(0, Ordering::Relaxed);
+        let ping_until_silent = async {
+            // Relaxed: only this task uses the counter.
+            while silent_pings.fetch_add(1, Ordering::Relaxed) < MAX_SILENT_PINGS {
+                self.send(PING, &make_ping());
+                tokio::time::sleep(timeout / MAX_SILENT_PINGS).await;
+            }
+        };
         tokio::select! {
             biased;
             Err(error) = read(reader, reset_silence, receive) => error,
             Err(error) = self.write(writer) => error,
-            () = self.ping_until_silent(&make_ping, timeout, &silent_pings) => {
-                io::Error::new(io::ErrorKind::TimedOut, "it doesn't respond")
-            }
-        }
-    }
-
-    /// Keeps sending pings, and returns once the peer has been silent for `timeout`. `silent_pings` counts
-    /// the pings, and the caller resets it whenever bytes arrive.
-    async fn ping_until_silent<P: Serialize>(
-        &self,
-        make_ping: &impl Fn() -> P,
-        timeout: Duration,
-        silent_pings: &AtomicU32,
-    ) {
-        // Relaxed: only this task uses the counter.
-        while silent_pings.fetch_add(1, Ordering::Relaxed) < MAX_SILENT_PINGS {
-            self.send(PING, &make_ping());
-            tokio::time::sleep(timeout / MAX_SILENT_PINGS).await;
+            () = ping_until_silent => io::Error::new(io::ErrorKind::TimedOut, "it doesn't respond"),
         }
     }
 

@@ -137,9 +137,7 @@ impl Client {
         let mut by_follower = lock(&self.network.acknowledged);
         let recorded = by_follower.entry(self.target).or_default();
         let reported = Acknowledged { vote, next: next_index(last) };
-        if reported >= *recorded {
-            *recorded = reported;
-        }
+        *recorded = reported.max(*recorded);
     }
 
     /// Asks the target replica for its vote. Every failure is reported to openraft as `Unreachable`.
@@ -176,9 +174,7 @@ impl Client {
             return Err(unexpected());
         };
         // If the follower accepts the snapshot, it replies with the `vote` that was sent.
-        let has_accepted = their_vote == vote;
-        let acknowledged = if has_accepted { last } else { None };
-        self.record_acknowledged(vote, acknowledged);
+        self.record_acknowledged(vote, last.filter(|_| their_vote == vote));
         Ok(SnapshotResponse::new(their_vote.into()))
     }
 }

@@ -23,7 +23,7 @@ use super::link::{Link, Pending, decode_reply, unexpected};
 use crate::raft::formats::message::{Fetch, Reply, Request, Rpc};
 use crate::raft::formats::types::{Events, HistoryId, Key};
 use crate::raft::storage::catch_up::PAGE_BYTES;
-use crate::raft::storage::machine::{CopyStream, Machine, Shared};
+use crate::raft::storage::machine::{Machine, Shared};
 use crate::raft::storage::salvage::SalvagedEnd;
 use crate::raft::storage::wal::closed;
 
@@ -69,8 +69,7 @@ impl Origin {
             // A survey asks for a replica's status, and gets a reply even while that replica's disk hangs.
             // `is_first: true` would also prompt the replica to look for a leader.
             let reply = self.send(Rpc::Survey { is_first: false }).await;
-            let leads = matches!(reply, Ok(Reply::Standing(standing)) if standing.is_leader);
-            if !leads {
+            if !matches!(reply, Ok(Reply::Standing(standing)) if standing.is_leader) {
                 return;
             }
         }
@@ -162,12 +161,6 @@ impl Origin {
         self.peek(machine, last, compare).await
     }
 
-    /// Returns a function that copies the leader's stream into a state machine. A snapshot carries that
-    /// function, and the state machine calls it when it installs the snapshot.
-    pub(crate) fn into_copy(self) -> CopyStream {
-        Box::new(move |machine| Box::pin(async move { self.copy_to(&machine).await }))
-    }
-
     /// Copies from the leader the timers, events, dead letters and consumers that this replica lacks.
     pub(crate) async fn copy_to(&self, machine: &Machine) -> io::Result<()> {
         let leader_oldest = self.first_sequence(machine).await?;
@@ -229,8 +222,7 @@ impl Origin {
             // Record where the leader's events end, so that this replica can report its lag during the copy.
             machine.state().copying_up_to = Some(leader_end);
             machine.add_page(&batch, leader_oldest)?;
-            let is_last_page = batch.end() >= leader_end;
-            Ok(is_last_page)
+            Ok(batch.end() >= leader_end)
         };
         loop {
             let next_page = Fetch::Events(machine.stream.committed(), PAGE_BYTES);

@@ -24,10 +24,6 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    pub(crate) fn has_open_call(&self) -> bool {
-        self.call_ended_at.is_none()
-    }
-
     /// Whether the follower has a call open, or had one within the last `WATCH_GAP`.
     pub(crate) fn is_present(&self) -> bool {
         self.call_ended_at.is_none_or(|ended_at| ended_at.elapsed() < WATCH_GAP)

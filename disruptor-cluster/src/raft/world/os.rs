@@ -43,26 +43,6 @@ impl Os {
     }
 }
 
-/// Connects to whichever of `addresses` accepts first, and does the TLS handshake if `tls` is set.
-///
-/// `lookup_error` is set if the name lookup has failed, so that `addresses` come from an earlier lookup. If
-/// none of them accepts, that error is returned instead of the connection's.
-async fn connect_to_any(
-    addresses: Vec<SocketAddr>,
-    lookup_error: Option<io::Error>,
-    tls: Option<Arc<Tls>>,
-) -> io::Result<Socket> {
-    // Try all addresses at once. One by one, an address that drops packets would use up the time of the
-    // others.
-    let attempts = addresses.into_iter().map(|address| TcpStream::connect(address).boxed());
-    let (socket, _) = select_ok(attempts).await.map_err(|error| lookup_error.unwrap_or(error))?;
-    socket.set_nodelay(true)?;
-    match tls {
-        Some(tls) => tls.connect(socket).await,
-        None => Ok(Box::new(socket) as Socket),
-    }
-}
-
 impl World for Os {
     /// Looks up `address`, and returns an `Opening`: a second future, which makes the connection. The caller
     /// puts its timeout only on the `Opening`, so a slow lookup doesn't count against it.
@@ -81,7 +61,19 @@ impl World for Os {
                     "it isn't on loopback, so set `secrets`",
                 ));
             }
-            Ok(connect_to_any(found, lookup_error, tls).boxed())
+            let connect = async move {
+                // Try all addresses at once. One by one, an address that drops packets would use up the time
+                // of the others.
+                let attempts = found.into_iter().map(|address| TcpStream::connect(address).boxed());
+                // After a failed lookup, the addresses are old ones, so that failure is the one to report.
+                let (socket, _) = select_ok(attempts).await.map_err(|error| lookup_error.unwrap_or(error))?;
+                socket.set_nodelay(true)?;
+                match tls {
+                    Some(tls) => tls.connect(socket).await,
+                    None => Ok(Box::new(socket) as Socket),
+                }
+            };
+            Ok(connect.boxed())
         })
     }
 

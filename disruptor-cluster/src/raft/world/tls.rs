@@ -87,8 +87,11 @@ struct Verifier {
 impl Verifier {
     /// Accepts the key that a peer presents only if one of this node's secrets yields the same key.
     fn check(&self, key: &CertificateDer<'_>) -> Result<(), Error> {
-        let is_known = self.keys.iter().any(|known| known.as_ref() == key.as_ref());
-        if is_known { Ok(()) } else { Err(Error::General("its first secret isn't one of ours".to_owned())) }
+        if self.keys.iter().any(|known| known.as_ref() == key.as_ref()) {
+            Ok(())
+        } else {
+            Err(Error::General("its first secret isn't one of ours".to_owned()))
+        }
     }
 }
 

@@ -30,6 +30,7 @@ use crate::raft::decisions::voters::MIN_VOTERS;
 use crate::raft::formats::types::Key;
 use crate::raft::storage::replica_directory::ReplicaDirectory;
 use crate::raft::storage::store::Repair;
+use crate::replication::repair::Part;
 use crate::replication::{Command, Host, Status, StatusPublisher};
 use open_replica::OpenReplica;
 
@@ -147,8 +148,7 @@ impl Group {
                     // Reset the backoff only if the replica has really worked. If the application (`host`) is
                     // broken from the start, `run_once` still takes `HOST_RETRY_DELAY` to fail. So require
                     // twice that time.
-                    let has_worked_for_a_while = started.elapsed() > 2 * HOST_RETRY_DELAY;
-                    if has_worked_for_a_while {
+                    if started.elapsed() > 2 * HOST_RETRY_DELAY {
                         backoff.reset();
                     }
                     if let Ok(command) =
@@ -168,7 +168,12 @@ impl Group {
     }
 
     fn healer(&self, unhealed: Unhealed) -> Healer {
-        Healer::new(Arc::clone(&self.replica_directory), Arc::clone(&self.node.endpoint), unhealed)
+        Healer {
+            part: Part::of(&self.replica_directory.directory, &unhealed.damage),
+            replica_directory: Arc::clone(&self.replica_directory),
+            endpoint: Arc::clone(&self.node.endpoint),
+            unhealed,
+        }
     }
 
     /// Returns `None` while a job on another thread is calling the host.
@@ -220,8 +225,7 @@ impl Group {
             details.warning = warning;
             // `Replication::ask_to_resolve` sets `is_resolving` at once, but its command waits in `commands`
             // before it reaches `wishes.resolve`. So clear the flag only if both are empty.
-            let may_be_resolving = self.wishes.resolve.is_some() || !self.commands.is_empty();
-            if !may_be_resolving {
+            if self.wishes.resolve.is_none() && self.commands.is_empty() {
                 details.is_resolving = false;
             }
         });

@@ -165,24 +165,6 @@ impl Group {
         open.hurry();
     }
 
-    /// Acts on what an operator has asked for.
-    fn pursue_wishes(&mut self, open: &mut OpenReplica<'_>) {
-        for wish in [&mut self.wishes.promote, &mut self.wishes.resolve] {
-            wish.take_if(|deadline| Instant::now() >= *deadline);
-        }
-        if self.wishes.resolve.is_none() {
-            open.resolve_task = None;
-        } else if open.resolve_task.is_none() && !open.has_new_history {
-            let replica = Arc::clone(&open.replica);
-            let node = Arc::clone(&self.node);
-            // After an error, the status shows that this node doesn't lead.
-            open.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
-        }
-        if std::mem::take(&mut self.wishes.scrub) {
-            self.begin_scrub(Arc::clone(&open.replica));
-        }
-    }
-
     /// Starts a job that checks and repairs the files that the replica keeps beside the stream, such as its
     /// checkpoint.
     fn begin_scrub(&self, replica: Arc<Replica>) {
@@ -214,7 +196,20 @@ impl Group {
     /// - `Woken::HandOver`: hand over the leadership.
     /// - `Woken::End`: close the replica's files.
     pub(super) async fn wait(&mut self, open: &mut OpenReplica<'_>) -> Woken {
-        self.pursue_wishes(open);
+        for wish in [&mut self.wishes.promote, &mut self.wishes.resolve] {
+            wish.take_if(|deadline| Instant::now() >= *deadline);
+        }
+        if self.wishes.resolve.is_none() {
+            open.resolve_task = None;
+        } else if open.resolve_task.is_none() && !open.has_new_history {
+            let replica = Arc::clone(&open.replica);
+            let node = Arc::clone(&self.node);
+            // After an error, the status shows that this node doesn't lead.
+            open.resolve_task = Some(Task(tokio::spawn(async move { drop(replica.resolve(&node).await) })));
+        }
+        if std::mem::take(&mut self.wishes.scrub) {
+            self.begin_scrub(Arc::clone(&open.replica));
+        }
         let log_end = next_index(open.store.machine.log.state().last());
         if std::mem::replace(&mut open.last_seen_log_end, log_end) != log_end {
             open.hurry();

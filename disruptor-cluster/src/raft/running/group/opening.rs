@@ -5,7 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use disruptor_engine::memory::Use;
-use disruptor_engine::{Damage, Error, lock};
+use disruptor_engine::{Error, lock};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -21,10 +21,6 @@ use crate::raft::storage::store::{Line, NewHistory, Repair, Store};
 use crate::raft::transport::network::Network;
 use crate::raft::transport::watchers::Watchers;
 
-fn damage_behind(error: &io::Error) -> Option<Damage> {
-    error.get_ref()?.downcast_ref::<Error>()?.damage()
-}
-
 impl Group {
     /// Opens the files, runs the replica, and closes the files. Returns whether to open them again or to
     /// stop. `repair` is applied to the files as they open, and becomes `Repair::Nothing` once it is done.
@@ -37,7 +33,25 @@ impl Group {
         // A disk that turns out to be a copy takes a new id, which ends the run, even during the opening.
         let disk_id = node.storage.identity.disk.subscribe();
         let requested = *repair;
-        let store = self.open_files(repair).await?;
+        let open = move |replica_directory: &ReplicaDirectory| {
+            let mut lines = Vec::new();
+            (replica_directory.open(requested, &mut |line| lines.push(line)), lines)
+        };
+        let (opened, lines) = self.replica_directory.unblock(open).await;
+        lines.into_iter().for_each(|line| self.queue_log_line(line));
+        let damage =
+            opened.as_ref().err().and_then(|error| error.get_ref()?.downcast_ref::<Error>()?.damage());
+        if damage.is_some() {
+            // This helps only the next opening.
+            self.record_damage(damage, false);
+            self.heal().await;
+        }
+        // A stream must not be replaced twice. The next run learns from the leader whether that is still
+        // needed.
+        if opened.is_ok() || matches!(repair, Repair::ReplaceStream(_)) {
+            *repair = Repair::Nothing;
+        }
+        let store = opened?;
         // A file that may be torn has a second copy, which the stream uses.
         if let Some(unhealed) = self.unhealed.as_ref().filter(|it| it.stream_opens && !it.damage.may_be_torn)
         {
@@ -54,28 +68,6 @@ impl Group {
         let host = std::mem::take(&mut self.host_has_stream).then(|| Arc::clone(&self.host));
         node.storage.world.unblock(move || store.close(|| _ = host.inspect(|it| lock(it).release()))).await;
         result
-    }
-
-    /// Opens the files, and applies `repair` to them. Resets `repair`, unless it must be tried again.
-    async fn open_files(&mut self, repair: &mut Repair) -> io::Result<Store> {
-        let requested = *repair;
-        let open = move |replica_directory: &ReplicaDirectory| {
-            let mut lines = Vec::new();
-            (replica_directory.open(requested, &mut |line| lines.push(line)), lines)
-        };
-        let (opened, lines) = self.replica_directory.unblock(open).await;
-        lines.into_iter().for_each(|line| self.queue_log_line(line));
-        if let damage @ Some(_) = opened.as_ref().err().and_then(damage_behind) {
-            // This helps only the next opening.
-            self.record_damage(damage, false);
-            self.heal().await;
-        }
-        // A stream must not be replaced twice. The next run learns from the leader whether that is still
-        // needed.
-        if opened.is_ok() || matches!(repair, Repair::ReplaceStream(_)) {
-            *repair = Repair::Nothing;
-        }
-        opened
     }
 
     async fn run_on(
