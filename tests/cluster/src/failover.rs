@@ -14,9 +14,9 @@ use crate::servers::Servers;
 /// Loses the leader `times` times while `clients` call without a pause. Prints the time from each loss to the
 /// first reply to a call that was sent after it. Returns whether all replies match the model.
 pub(crate) fn run(servers: &mut Servers, times: usize, clients: u16) -> io::Result<bool> {
-    let client = begin(servers.access())?;
+    let client = begin(&servers.access)?;
     let mix = Mix { clients, pause: Duration::ZERO, target: Target::Connection };
-    let load = Transfers::start(servers.access(), mix, 0);
+    let load = Transfers::start(&servers.access, mix, 0);
     let mut losses = Vec::new();
     for _ in 0..times {
         settle(&client)?;

@@ -10,8 +10,8 @@ use crate::servers::Servers;
 
 /// Returns whether the cluster has kept its promises.
 pub(crate) fn run(servers: &mut Servers, seed: u64, length: Duration) -> io::Result<bool> {
-    let client = begin(servers.access())?;
-    let load = Transfers::start(servers.access(), Mix::VARIED, seed);
+    let client = begin(&servers.access)?;
+    let load = Transfers::start(&servers.access, Mix::VARIED, seed);
     let (mut random, start) = (fastrand::Rng::with_seed(seed), Instant::now());
     let (mut problems, mut faults) = (Vec::new(), 0);
     while start.elapsed() < length && problems.is_empty() {

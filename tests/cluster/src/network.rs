@@ -32,10 +32,6 @@ impl Host {
         format!("10.0.0.{}", self.0 + 1)
     }
 
-    fn from_address(address: &[u8]) -> Option<Self> {
-        Self::ALL.into_iter().find(|host| address == [10, 0, 0, host.0 + 1])
-    }
-
     fn index(self) -> usize {
         usize::from(self.0)
     }
@@ -116,15 +112,12 @@ fn host_thread<T: Send>(begin: impl FnOnce() -> io::Result<T> + Send) -> io::Res
     Ok((jobs, begun))
 }
 
-/// Makes 127.0.0.1 work in the current namespace.
-fn enable_loopback() -> io::Result<()> {
-    let status = Command::new("ip").args(["link", "set", "lo", "up"]).status()?;
-    if status.success() { Ok(()) } else { Err(io::Error::other("`ip link set lo up` failed")) }
-}
-
 /// Connects the current namespace to the simulated network.
 fn attach(host: Host) -> io::Result<SyncDevice> {
-    enable_loopback()?;
+    // Make 127.0.0.1 work.
+    if !Command::new("ip").args(["link", "set", "lo", "up"]).status()?.success() {
+        return Err(io::Error::other("`ip link set lo up` failed"));
+    }
     DeviceBuilder::new().name("cluster").ipv4(host.address(), 24, None).mtu(MTU).build_sync()
 }
 
@@ -140,10 +133,11 @@ impl Switch {
         loop {
             let Ok(length) = self.devices[from.index()].recv(&mut packet) else { return };
             let packet = &packet[..length];
+            let host_at =
+                |address: &[u8]| Host::ALL.into_iter().find(|host| address == [10, 0, 0, host.0 + 1]);
             // Forward only IPv4 packets. The IP version is in the first four bits, and the destination
             // address in bytes 16 to 19.
-            let Some(to) = packet.get(16..20).filter(|_| packet[0] >> 4 == 4).and_then(Host::from_address)
-            else {
+            let Some(to) = packet.get(16..20).filter(|_| packet[0] >> 4 == 4).and_then(host_at) else {
                 continue;
             };
             if ![from, to].iter().any(|host| self.is_unplugged[host.index()].load(Ordering::SeqCst)) {

@@ -38,7 +38,7 @@ pub(crate) struct Servers {
     running: Vec<(Host, Process)>,
     network: Network,
     programs: Programs,
-    access: Access,
+    pub(crate) access: Access,
 }
 
 fn address(node: Host, port: u16) -> String {
@@ -71,10 +71,6 @@ impl Servers {
         }
         servers.start_nodes(&Host::NODES)?;
         Ok(servers)
-    }
-
-    pub(crate) fn access(&self) -> &Access {
-        &self.access
     }
 
     fn path(&self, node: Host, ending: &str) -> PathBuf {

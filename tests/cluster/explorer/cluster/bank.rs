@@ -31,18 +31,15 @@ impl Cluster {
                 let query = json!(account).to_string();
                 let answer = ask(&format!("query?key={account}"), &query).await?;
                 let seen = answer["sequence"].as_i64().unwrap_or(-1);
-                let noted =
-                    self.model.borrow_mut().log(name).note_answer(seen, &query, answer["reply"].to_string());
+                let noted = self.model_mut().log(name).note_answer(seen, &query, answer["reply"].to_string());
                 self.note(noted);
             }
             // The read covers only what was answered before it.
-            let calls = self.model.borrow().logs[name].clone();
-            match self.read(server, name, "").await {
-                Ok(inputs) => self.note(check_partition(accounts, &inputs, &calls, &mut unpaid)),
-                Err(error) => return check!(false, Unavailable, "{server} can't read {name}: {error}"),
-            }
+            let calls = self.model().logs[name].clone();
+            let inputs = self.read_all(server, name).await?;
+            self.note(check_partition(accounts, &inputs, &calls, &mut unpaid));
         }
-        if self.model.borrow().logs.values().any(|log| log.was_resumed) {
+        if self.model().logs.values().any(|log| log.was_resumed) {
             self.tell("  a channel was resumed, so the money needn't add up");
             return Ok(());
         }

@@ -73,7 +73,7 @@ impl Cluster {
     /// A leader that has lost its files may have taken the only record of its last results. The service then
     /// waits for an operator, unless a server with the old build takes over.
     pub(super) fn must_settle_before_deploying(&self) -> bool {
-        self.unsettled.get().members || self.members().iter().any(|it| it.is_impaired())
+        self.unsettled.get().members || self.has_impaired()
     }
 
     /// An old build needn't open a new one's directory or backup. And a server that the cluster has dropped
@@ -102,7 +102,7 @@ impl Cluster {
     /// Checks a call that a reply or a read shows in the log. No member returns to the old build, so one that
     /// has it now had it when the call was logged.
     pub(super) fn check_logged_call(&self, name: &str, logged: Option<&Value>) -> Checked {
-        let model = self.model.borrow();
+        let model = self.model();
         let Some(call) = model.new_calls.get(name) else { return Ok(()) };
         call.check_logged(logged, self.old_member().map(Server::to_string).as_deref())
     }
@@ -110,7 +110,7 @@ impl Cluster {
     /// Checks a call that has got an error with this code. An earlier attempt may still be on its way.
     pub(super) fn note_refusal(&self, name: &str, code: &Value, is_first_attempt: bool) -> Checked {
         let Some((service, _)) = self.new_build() else { return Ok(()) };
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         ensure!(code != "idempotency_key_reused", Deploy, "the retry of {name} is taken for another call");
         if code != "invalid_input" {
             return Ok(());

@@ -35,7 +35,7 @@ impl Cluster {
         if let Some(service) = self.service.as_ref().filter(|it| it.program == "bank") {
             return self.check_bank(service).await;
         }
-        if self.main_pipeline() != "shop" || self.model.borrow().logs.values().any(|log| log.was_resumed) {
+        if self.main_pipeline() != "shop" || self.model().logs.values().any(|log| log.was_resumed) {
             return Ok(());
         }
         let server = self.any_member();
@@ -51,7 +51,7 @@ impl Cluster {
 
     /// Follows the alert of a halted channel, if a log has lost its end. Returns true if that has worked.
     pub(super) async fn resume_channels(&self) -> bool {
-        let is_rewound = |name: &String| self.model.borrow().logs[name].is_rewound;
+        let is_rewound = |name: &String| self.model().logs[name].is_rewound;
         if !self.connected_services().any(is_rewound) {
             return false;
         }
@@ -59,7 +59,7 @@ impl Cluster {
         for name in self.connected_services() {
             let channels = self.channels_of(name).await.unwrap_or_default();
             for channel in channels.iter().filter(|channel| channel["state"] == "halted") {
-                self.model.borrow_mut().log(name).was_resumed = true;
+                self.model_mut().log(name).was_resumed = true;
                 let target = channel["target"].as_str().unwrap_or_default();
                 let line = format!("service resume-channel {name} {target} --yes");
                 has_resumed |= self.command(self.any_member(), &line).await.is_ok();

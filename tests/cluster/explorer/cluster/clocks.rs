@@ -27,17 +27,16 @@ impl Cluster {
         let offset = |server: &Server| server.host.clock_offset_seconds.get().unsigned_abs();
         let wrong: Vec<_> = members.iter().filter(|server| offset(server) > 0).collect();
         let [server] = wrong[..] else { return };
-        let unsettled = self.unsettled.get();
-        let is_unchanged = self.is_founded.get() && !unsettled.members && !unsettled.definitions;
-        let is_sound = || members.iter().all(|it| it.is_up() && !it.is_impaired());
-        if self.voters().len() < 3 || offset(server) < FAR_SECONDS || !is_unchanged || !is_sound() {
+
+        if self.voters().len() < 3 || offset(server) < FAR_SECONDS || !self.is_unchanged() || !self.is_sound()
+        {
             return;
         }
         sleep(NOTICE_TIME).await;
         self.check_majority_works("with one wrong clock").await;
         let alerts = self.get(server, "/api/v1/alerts").await.text();
         let leads = self.replica(server, self.main_pipeline()).await["role"] == "leader";
-        if is_sound() {
+        if self.is_sound() {
             self.note(check!(alerts.contains("clock"), FalseHealth, "{server} has no alert about its clock"));
             self.note(check!(
                 !leads,

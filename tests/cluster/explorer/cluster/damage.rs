@@ -91,7 +91,7 @@ impl Cluster {
         has_majority && members.iter().all(|other| *other == server || !other.is_impaired())
     }
 
-    fn check_impair(&self, server: &Server) -> Result<(), Skipped> {
+    pub(super) fn check_impair(&self, server: &Server) -> Result<(), Skipped> {
         if self.may_impair(server) { Ok(()) } else { Err("the others wouldn't be a good majority") }
     }
 
@@ -115,7 +115,7 @@ impl Cluster {
 
     pub(super) fn damage_all(&self, file: &str, is_live: bool) -> Result<(), Skipped> {
         let members = self.members();
-        if !self.is_replicated.get() || members.iter().any(|server| server.is_impaired()) {
+        if !self.is_replicated.get() || self.has_impaired() {
             return Err("it is no intact cluster");
         }
         if self.voters().len() < 3 {
@@ -150,12 +150,12 @@ impl Cluster {
             return false;
         }
         for server in self.members() {
-            if self.get(server, "/api/v1/alerts").await.text().contains("disruptor cluster recover") {
+            if self.has_alert(server, "disruptor cluster recover").await {
                 self.update_unsettled(|it| (it.lost_votes, it.recovery) = (false, true));
                 self.has_promoted.set(true);
                 // A recovery salvages only events from the logs of replicas without a vote. It can drop the
                 // last changes of a consumer group, even its creation.
-                self.model.borrow_mut().group = None;
+                self.model_mut().group = None;
                 return self.recover_votes(server).await;
             }
         }
@@ -165,7 +165,7 @@ impl Cluster {
     /// A recovery refuses to choose if the longest replica has forgotten its history. The operator then keeps
     /// that replica's events, and repeats the command. Each pipeline can need that once.
     async fn recover_votes(&self, server: &Server) -> bool {
-        let mut pipelines: Vec<String> = self.model.borrow().logs.keys().cloned().collect();
+        let mut pipelines: Vec<String> = self.model().logs.keys().cloned().collect();
         loop {
             let ran = self.command(server, "cluster recover --yes").await;
             if ran.is_ok() {
@@ -195,8 +195,7 @@ impl Cluster {
         if let Some(target) = target.filter(|_| server.has_stopped_cleanly()) {
             self.corrupt(server, &target, Harm::Bit);
         }
-        server.is_held.set(false);
-        self.start(server);
+        self.release(server);
     }
 
     fn corrupt(&self, server: &Server, target: &Target, harm: Harm) {
@@ -205,7 +204,7 @@ impl Cluster {
         self.is_whole.set(false);
         server.set_disk(DiskState::Healthy);
         target.harm(&server.host.path(DATA), harm).expect("the file can be changed");
-        server.host.disk.flush().expect("the files are readable");
+        server.flush();
 
         let mut damaged = match server.defect.take() {
             Some(Defect::Damage(earlier)) => earlier,
@@ -265,13 +264,13 @@ impl Cluster {
     /// A single server has no good copy. It may lose events, but only if it says so.
     async fn await_report(&'static self, server: &'static Server) {
         self.end_faults();
-        self.model.borrow_mut().is_suspended = true;
+        self.model_mut().is_suspended = true;
         self.start(server);
         sleep(REPORT_TIME).await;
         if self.names_defect(server).await {
             self.mend(server);
         }
-        self.model.borrow_mut().is_suspended = false;
+        self.model_mut().is_suspended = false;
         self.settle().await;
     }
 
@@ -295,19 +294,19 @@ impl Cluster {
         if matches!(server.defect.take(), Some(Defect::OwnLoopback)) {
             return self.write_host_names();
         }
-        self.replace_data(server, &Image::empty_directory());
+        self.empty_disk(server);
         if !self.is_replicated.get() {
-            self.forget_everything();
+            self.begin_era();
+            for log in self.model_mut().logs.values_mut() {
+                let is_created = log.kind != Kind::Stream || self.setup.configured;
+                let existence = if is_created { Existence::Live } else { Existence::Deleted };
+                *log = Log::new(log.kind, existence, &log.retention);
+            }
         }
     }
 
-    fn forget_everything(&self) {
-        self.begin_era();
-        for log in self.model.borrow_mut().logs.values_mut() {
-            let is_created = log.kind != Kind::Stream || self.setup.configured;
-            let existence = if is_created { Existence::Live } else { Existence::Deleted };
-            *log = Log::new(log.kind, existence, &log.retention);
-        }
+    pub(super) fn empty_disk(&self, server: &Server) {
+        self.replace_data(server, &Image::empty_directory());
     }
 
     /// Kills a server, and gives it a new disk with this data.
@@ -326,7 +325,7 @@ impl Cluster {
     fn note_forgotten(&self, server: &Server, is_lost: impl Fn(&str) -> bool) {
         let mut forgotten = server.forgotten.borrow_mut();
         let ends = forgotten.get_or_insert_default();
-        for (name, log) in &self.model.borrow().logs {
+        for (name, log) in &self.model().logs {
             if is_lost(name) && log.existence == Existence::Live {
                 ends.insert(name.clone(), log.end());
             }
@@ -335,7 +334,7 @@ impl Cluster {
 
     pub(super) fn wipe(&self, server: &Server) -> Result<(), Skipped> {
         self.check_impair(server)?;
-        self.replace_data(server, &Image::empty_directory());
+        self.empty_disk(server);
         Ok(())
     }
 
@@ -346,11 +345,10 @@ impl Cluster {
         self.hold_and_stop(&[server]).await;
         let is_removed = fs::remove_dir_all(directory).is_ok();
         if is_removed {
-            server.host.disk.flush().expect("the files are readable");
+            server.flush();
             self.note_forgotten(server, |name| name == pipeline);
         }
-        server.is_held.set(false);
-        self.start(server);
+        self.release(server);
         if is_removed { Ok(()) } else { Err("the server has no such directory") }
     }
 
@@ -367,13 +365,6 @@ impl Cluster {
         }
         self.replace_data(to, &image);
         Ok(())
-    }
-
-    /// Moves all servers but one to other disks. The `staying` server may still claim to lead when they return.
-    pub(super) async fn move_other_disks(&'static self, staying: &Server) {
-        let mut others = self.members();
-        others.retain(|server| *server != staying);
-        self.move_disks(&others).await;
     }
 
     /// Moves servers to other disks at once, which loses nothing.
@@ -395,7 +386,7 @@ impl Cluster {
             return Err("a single server has no Raft log");
         }
         let members = self.members();
-        if members.iter().any(|server| server.is_impaired()) {
+        if self.has_impaired() {
             return Err("a copy would be damaged");
         }
         let raft = format!("{DATA}/{}/stream/raft", self.main_pipeline());
@@ -404,7 +395,7 @@ impl Cluster {
         }
         let take_log = |server: &&Server| Image::take(server.host, &raft).expect("the files are readable");
         let old_logs: Vec<Image> = members.iter().map(take_log).collect();
-        let end = || self.model.borrow().logs[self.main_pipeline()].end();
+        let end = || self.model().logs[self.main_pipeline()].end();
         let old_end = end();
         self.burst(SLOW_COPY_REQUESTS, 0).await;
         let has_new_events = end() > old_end;

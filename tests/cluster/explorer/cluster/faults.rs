@@ -45,7 +45,11 @@ impl Cluster {
             Fault::Resets { percent, span } => {
                 self.disturb_links(&span, None, false, Effect::Resets { percent })
             }
-            Fault::NoNames(span) => self.during(&span, Part::Names, forget_names),
+            Fault::NoNames(span) => self.during(&span, Part::Names, |server| {
+                fs::write(server.host.path("/etc/hosts"), "127.0.0.1 localhost\n")
+                    .expect("the file has its block already");
+                server.may_exit.set(true);
+            }),
             Fault::Clock { seconds, span } => {
                 self.during(&span, Part::Clock, |server| self.set_clock(server, seconds))
             }
@@ -135,7 +139,7 @@ impl Cluster {
     }
 
     pub(super) fn works(&self, server: &Server) -> bool {
-        server.is_up() && server.host.disk.state() == DiskState::Healthy && self.resolves_names(server)
+        server.is_up() && server.disk() == DiskState::Healthy && self.resolves_names(server)
     }
 
     pub(super) fn has_good_links(&self) -> bool {
@@ -170,10 +174,4 @@ impl Cluster {
 pub(super) fn cut_power(server: &Server) {
     server.kill();
     server.host.lose_power().expect("the disk's files can be rearranged");
-}
-
-fn forget_names(server: &Server) {
-    fs::write(server.host.path("/etc/hosts"), "127.0.0.1 localhost\n")
-        .expect("the file has its block already");
-    server.may_exit.set(true);
 }

@@ -24,10 +24,16 @@ impl Cluster {
     pub(super) async fn fill(&'static self) -> Result<(), Skipped> {
         let fills_log = self.setup.log_retention.is_some();
         if !fills_log {
-            self.check_retention_frees_orders()?;
+            let model = self.model();
+            let retention = &model.logs[ORDERS].retention;
+            let is_soon =
+                retention != "all" && humantime::parse_duration(retention).unwrap_or_default() <= MAX_AGE;
+            if !is_soon || self.setup.routes.is_some() || self.load.has_had_group.get() {
+                return Err("retention needn't make room");
+            }
         }
         let members = self.members();
-        if members.iter().any(|server| server.is_impaired()) {
+        if self.has_impaired() {
             return Err("a repair could need the room");
         }
         let upsets = self.upsets.get();
@@ -35,26 +41,14 @@ impl Cluster {
         self.hold_and_stop(&members).await;
         for server in &members {
             server.set_disk(DiskState::Small);
-            server.is_held.set(false);
-            self.start(server);
+            self.release(server);
         }
         let checked = self.overfill(fills_log, upsets).await;
         if self.upsets.get() == upsets {
             self.note(checked);
         }
-        for server in members.iter().filter(|server| server.host.disk.state() == DiskState::Small) {
+        for server in members.iter().filter(|server| server.disk() == DiskState::Small) {
             server.set_disk(DiskState::Healthy);
-        }
-        Ok(())
-    }
-
-    fn check_retention_frees_orders(&self) -> Result<(), Skipped> {
-        let model = self.model.borrow();
-        let retention = &model.logs[ORDERS].retention;
-        let is_soon =
-            retention != "all" && humantime::parse_duration(retention).unwrap_or_default() <= MAX_AGE;
-        if !is_soon || self.setup.routes.is_some() || self.load.has_had_group.get() {
-            return Err("retention needn't make room");
         }
         Ok(())
     }

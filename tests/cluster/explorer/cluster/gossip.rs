@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::Cluster;
 use super::finding::{Checked, ensure};
+use super::http::items;
 use super::server::{PEER_PORT, Server};
 use crate::scenario::Seeds;
 
@@ -44,7 +45,7 @@ fn seeds(shape: Seeds, own: usize, count: usize, is_founded: bool) -> Vec<usize>
 /// Checks that all replicas of a pipeline that know voters have one in common. That holds during the
 /// founding, in which voters are only added. Later, settling notices a second cluster by its voters.
 pub(super) fn check_one_cluster(statuses: &[&Value]) -> Checked {
-    let replicas = statuses.iter().flat_map(|status| status["pipelines"].as_array().into_iter().flatten());
+    let replicas = statuses.iter().flat_map(|status| items(&status["pipelines"]));
     let voters: Vec<_> = replicas.filter_map(|it| Some((&it["name"], it["voters"].as_array()?))).collect();
     for (pipeline, one) in &voters {
         for (_, other) in voters.iter().filter(|(name, _)| name == pipeline) {

@@ -33,7 +33,7 @@ impl Cluster {
         let Ok(stopping) = self.one(who) else { return };
         // While the builds differ, not every server may lead.
         let has_one_build = members.iter().all(|it| it.has_new_build.get() == stopping.has_new_build.get());
-        let is_sound = self.is_whole.get() && members.iter().all(|it| it.is_up() && !it.is_impaired());
+        let is_sound = self.is_whole.get() && self.is_sound();
         if self.voters().len() >= 3 && is_sound && has_one_build {
             let upsets = self.upsets.get();
             tasks::spawn(async move { self.note(self.check_writes_go_on(stopping, upsets).await) });

@@ -9,7 +9,7 @@ use httparse::Status;
 use serde_json::Value;
 
 use super::Cluster;
-use super::finding::{Checked, ensure};
+use super::finding::{Checked, check};
 use super::server::{Server, excerpt};
 use crate::tracer::stream;
 use crate::tracer::tasks::{now, timeout};
@@ -63,6 +63,11 @@ impl Response {
     pub(super) fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
+}
+
+/// Returns the items of a JSON array. Any other value has none.
+pub(super) fn items(array: &Value) -> impl Iterator<Item = &Value> {
+    array.as_array().into_iter().flatten()
 }
 
 impl fmt::Display for Response {
@@ -144,8 +149,7 @@ impl Connection {
         let is_reused = self.last_status != 0 && now() < self.used_at + MAX_IDLE_TIME;
         let has_cause = !server.is_up() || server.disturbed_at.get() >= self.opened_at;
         let is_unannounced = is_reused && self.received.is_empty() && !has_cause;
-        ensure!(!is_unannounced, Connection, "{server} has closed a connection after a {}", self.last_status);
-        Ok(())
+        check!(!is_unannounced, Connection, "{server} has closed a connection after a {}", self.last_status)
     }
 }
 
@@ -164,6 +168,14 @@ impl Cluster {
 
     pub(super) async fn get(&self, server: &Server, path: &str) -> Response {
         self.ask(server, format!("GET {path}"), "").await
+    }
+
+    pub(super) async fn get_pipeline(&self, server: &Server, pipeline: &str) -> Response {
+        self.get(server, &format!("{API}/{pipeline}")).await
+    }
+
+    pub(super) async fn has_alert(&self, server: &Server, words: &str) -> bool {
+        self.get(server, "/api/v1/alerts").await.text().contains(words)
     }
 
     pub(super) async fn ask(&self, server: &Server, line: String, body: &str) -> Response {

@@ -45,7 +45,7 @@ mod tests;
 mod verify;
 mod votes;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::io;
@@ -214,7 +214,7 @@ impl Cluster {
             secrets: RefCell::new(vec!["the secret of a virtual cluster".to_owned()]),
             model: RefCell::new(Model { logs, forgets_keys, ..Model::default() }),
             backup: RefCell::default(),
-            load: load::State::default(),
+            load: load::State::new(),
             pending_faults: RefCell::default(),
             awaited_interruptions: Cell::new(0),
             late_wakings: RefCell::default(),
@@ -247,7 +247,7 @@ impl Cluster {
             self.take(step).await;
         }
         self.tell("the steps are over");
-        if let Some(group) = &mut self.model.borrow_mut().group {
+        if let Some(group) = &mut self.model_mut().group {
             group.is_idle = false;
         }
         self.finish_deploying().await;
@@ -350,6 +350,23 @@ impl Cluster {
     /// Returns the pipeline whose leader the steps mean.
     fn main_pipeline(&self) -> &str {
         self.service.as_ref().map_or(ORDERS, |service| &service.logs[0])
+    }
+
+    fn model(&self) -> Ref<'_, Model> {
+        self.model.borrow()
+    }
+
+    fn model_mut(&self) -> RefMut<'_, Model> {
+        self.model.borrow_mut()
+    }
+
+    fn has_impaired(&self) -> bool {
+        self.members().iter().any(|it| it.is_impaired())
+    }
+
+    /// Whether all members are up, and none is impaired.
+    fn is_sound(&self) -> bool {
+        self.members().iter().all(|it| it.is_up() && !it.is_impaired())
     }
 
     fn members(&self) -> Vec<&'static Server> {

@@ -7,21 +7,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::builds::NewCall;
-use super::finding::{Checked, ensure};
+use super::finding::{Checked, check, ensure};
 
 pub(super) const ORDERS: &str = "orders";
 pub(super) const TARGETS: [&str; 2] = ["even", "odd"];
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Kind {
+    #[default]
     Stream,
     /// A service's log. Its own entries are hidden, so the sequences have gaps.
     Calls,
     Outputs,
 }
 
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Existence {
+    #[default]
     Live,
     Deleted,
     /// A request to delete or create it has got no clear response.
@@ -29,7 +31,7 @@ pub(super) enum Existence {
 }
 
 /// What is known of one pipeline since it was created.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Log {
     pub(super) kind: Kind,
     pub(super) existence: Existence,
@@ -83,21 +85,8 @@ pub(super) struct Model {
 
 impl Log {
     pub(super) fn new(kind: Kind, existence: Existence, retention: &str) -> Self {
-        let mut log = Self {
-            kind,
-            existence,
-            trusts_reads: true,
-            is_rewound: false,
-            was_resumed: false,
-            retention: String::new(),
-            kept_for: Duration::MAX,
-            events: BTreeMap::new(),
-            sequences: BTreeMap::new(),
-            expected: BTreeSet::new(),
-            conditions: BTreeMap::new(),
-            replies: BTreeMap::new(),
-            answers: BTreeMap::new(),
-        };
+        let mut log =
+            Self { kind, existence, trusts_reads: true, kept_for: Duration::MAX, ..Self::default() };
         log.set_retention(retention);
         log
     }
@@ -142,20 +131,17 @@ impl Log {
 
     pub(super) fn note_condition(&mut self, expected: i64, sequence: u64) -> Checked {
         let first = *self.conditions.entry(expected).or_insert(sequence);
-        ensure!(first == sequence, Condition, "the appends {first} and {sequence} both expected {expected}");
-        Ok(())
+        check!(first == sequence, Condition, "the appends {first} and {sequence} both expected {expected}")
     }
 
     pub(super) fn note_reply(&mut self, sequence: u64, reply: String) -> Checked {
         let first = self.replies.entry(sequence).or_insert_with(|| reply.clone());
-        ensure!(*first == reply, WrongReply, "call {sequence} got {first}, and its retry {reply}");
-        Ok(())
+        check!(*first == reply, WrongReply, "call {sequence} got {first}, and its retry {reply}")
     }
 
     pub(super) fn note_answer(&mut self, sequence: i64, query: &str, answer: String) -> Checked {
         let first = self.answers.entry((sequence, query.to_owned())).or_insert_with(|| answer.clone());
-        ensure!(*first == answer, WrongReply, "at {sequence}, `{query}` got both {first} and {answer}");
-        Ok(())
+        check!(*first == answer, WrongReply, "at {sequence}, `{query}` got both {first} and {answer}")
     }
 }
 

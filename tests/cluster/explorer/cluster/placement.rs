@@ -30,7 +30,7 @@ impl Cluster {
 
     /// Returns the pipelines that have voters.
     pub(super) fn replicated(&self) -> Vec<String> {
-        let model = self.model.borrow();
+        let model = self.model();
         model.logs.iter().filter(|(_, log)| log.kind != Kind::Outputs).map(|(name, _)| name.clone()).collect()
     }
 
@@ -47,7 +47,7 @@ impl Cluster {
     pub(super) async fn placement(&self) -> BTreeMap<String, Placed> {
         let mut all = BTreeMap::new();
         for server in self.voters() {
-            let cluster = self.get(server, "/api/v1/cluster").await.json();
+            let cluster = self.view_of(server).await;
             for pipeline in self.replicated() {
                 let mut replica = replica_in(&cluster, &pipeline);
                 if replica["role"] == "leader" {
@@ -72,8 +72,7 @@ impl Cluster {
             let is_right = voters.len() == wanted && voters.iter().all(|voter| eligible.contains(voter));
             ensure!(is_right, Voters, "{pipeline} needs {wanted} voters of {eligible:?}, and has {voters:?}");
             let outputs = format!("{pipeline}-outputs");
-            let names =
-                [&pipeline, &outputs].into_iter().filter(|it| self.model.borrow().logs.contains_key(*it));
+            let names = [&pipeline, &outputs].into_iter().filter(|it| self.model().logs.contains_key(*it));
             for name in names {
                 for server in self.members() {
                     let belongs = self.is_remote(server) || voters.contains(&server.to_string());
@@ -88,7 +87,7 @@ impl Cluster {
             }
         }
         for server in self.members() {
-            let cluster = self.get(server, "/api/v1/cluster").await.json();
+            let cluster = self.view_of(server).await;
             for (pipeline, Placed { voters, .. }) in &placement {
                 let replica = replica_in(&cluster, pipeline);
                 ensure!(
@@ -105,7 +104,7 @@ impl Cluster {
     async fn continue_moves(&self) -> Checked {
         let server = self.any_member();
         if !self.unsettled.get().moves {
-            if !self.get(server, "/api/v1/alerts").await.text().contains("cluster rebalance") {
+            if !self.has_alert(server, "cluster rebalance").await {
                 return Ok(());
             }
             self.tell(&format!("  an alert of {server} asks for a rebalance"));

@@ -15,7 +15,7 @@ use super::Cluster;
 use super::damage::Defect;
 use super::effects::Pause;
 use super::faults::Part;
-use super::finding::{Checked, ensure};
+use super::finding::{Checked, check, ensure};
 use super::http::{Connection, TOKEN, TOKEN_SHA256};
 use super::model::ORDERS;
 use super::service::Service;
@@ -178,8 +178,7 @@ impl Server {
             Exit::Code(code) => code != 0 && (self.may_exit.get() || self.defect.borrow().is_some()),
         };
         let last_lines = output.lines().rev().take(2).collect::<Vec<_>>();
-        ensure!(has_cause, Crash, "{self} has ended with {exit}, after {last_lines:?}");
-        Ok(())
+        check!(has_cause, Crash, "{self} has ended with {exit}, after {last_lines:?}")
     }
 
     pub(super) fn launch(&self, program: &str, line: &str, variables: &[&str]) -> Rc<Process> {
@@ -236,8 +235,21 @@ impl Server {
         }
     }
 
+    pub(super) fn disk(&self) -> DiskState {
+        self.host.disk.state()
+    }
+
+    /// Whether a replica's status names this server as a voter.
+    pub(super) fn votes_in(&self, replica: &Value) -> bool {
+        replica["voters"].as_array().is_some_and(|voters| voters.contains(&self.to_string().into()))
+    }
+
+    pub(super) fn flush(&self) {
+        self.host.disk.flush().expect("the files are readable");
+    }
+
     pub(super) fn set_disk(&self, state: DiskState) {
-        if state != self.host.disk.state() {
+        if state != self.disk() {
             self.host.disk.set_state(state).expect("the disk can be resized");
             self.disturbed_at.set(now());
             self.may_exit.set(true);
@@ -290,7 +302,7 @@ impl Cluster {
     }
 
     pub(super) fn definition(&self, pipeline: &str) -> Value {
-        let retention = self.model.borrow().logs[pipeline].retention.clone();
+        let retention = self.model().logs[pipeline].retention.clone();
         let consistency = if self.is_replicated.get() { "quorum" } else { "local" };
         let mut definition = json!({"name": pipeline, "consistency": consistency, "retention": retention});
         if let Some(replicas) = self.replicas() {
@@ -344,7 +356,7 @@ impl Cluster {
             config["server"]["cluster"] = cluster;
         }
         if self.setup.configured {
-            let streams = self.model.borrow().streams();
+            let streams = self.model().streams();
             let mut entries: Vec<_> = streams.iter().map(|name| self.definition(name)).collect();
             // An entry can't convert a local pipeline, so the operator leaves that to `cluster replicate`.
             // A restored one is local too.
@@ -410,6 +422,11 @@ impl Cluster {
         self.start_among(server, &self.members());
     }
 
+    pub(super) fn release(&self, server: &Server) {
+        server.is_held.set(false);
+        self.start(server);
+    }
+
     pub(super) fn start_among(&self, server: &Server, peers: &[&Server]) {
         server.host.has_power.set(true);
         if server.process().is_some() || server.is_held.get() || !self.members().contains(&server) {
@@ -423,7 +440,7 @@ impl Cluster {
             format!("{command} {gossip} --config {config} --data {DATA} --bind {}", server.http_address());
         server.launch(program, &line, &self.build_variables(server));
         server.is_ending.set(false);
-        server.may_exit.set(server.host.disk.state() != DiskState::Healthy || !self.resolves_names(server));
+        server.may_exit.set(server.disk() != DiskState::Healthy || !self.resolves_names(server));
     }
 
     /// Runs the CLI on the operator's machine, against a server.

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::finding::{Checked, ensure};
+use super::finding::{Checked, check, ensure};
 use super::model::Log;
 
 /// What stands for a number in a call, which makes the call unique.
@@ -235,14 +235,7 @@ pub(super) fn check_ledger(inputs: &BTreeMap<u64, Value>, calls: &Log, outputs: 
     }
     let wrong = booked.iter().zip(outputs).position(|(transfer, output)| transfer != output);
     ensure!(wrong.is_none(), WrongReply, "output {wrong:?} isn't the transfer that was booked");
-    ensure!(
-        outputs.len() >= booked.len(),
-        Stuck,
-        "{} transfers have {} outputs",
-        booked.len(),
-        outputs.len()
-    );
-    Ok(())
+    check!(outputs.len() >= booked.len(), Stuck, "{} transfers have {} outputs", booked.len(), outputs.len())
 }
 
 /// Compares the states of the shop's services while no message waits. `inputs` is the wallet's whole log.
@@ -263,6 +256,5 @@ pub(super) fn check_shop(book: &Value, accounts: &Value, inputs: &BTreeMap<u64, 
         book["placed"]
     );
     let (known, reserved) = (&book["reserved"], Value::Object(reserved));
-    ensure!(*known == reserved, Lost, "the shop counts on {known}, and the wallet has reserved {reserved}");
-    Ok(())
+    check!(*known == reserved, Lost, "the shop counts on {known}, and the wallet has reserved {reserved}")
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::finding::{Checked, check, ensure};
-use super::http::API;
+use super::http::items;
 use super::model::{Existence, Kind};
 use super::server::{Server, excerpt};
 use super::{Cluster, Unsettled};
@@ -33,6 +33,12 @@ const MAX_POLL_TIME: Duration = Duration::from_secs(2);
 pub(super) struct Mended;
 
 impl Cluster {
+    /// Whether the cluster is founded, and has the members and the definitions with which it last settled.
+    pub(super) fn is_unchanged(&self) -> bool {
+        let unsettled = self.unsettled.get();
+        self.is_founded.get() && !unsettled.members && !unsettled.definitions
+    }
+
     pub(super) async fn settle(&'static self) {
         self.tell("  the faults end");
         self.upsets.update(|count| count + 1);
@@ -41,10 +47,10 @@ impl Cluster {
         self.end_faults();
         let (up, mut down): (Vec<_>, Vec<_>) = self.members().into_iter().partition(|server| server.is_up());
         let unsettled = self.unsettled.get();
-        let is_unchanged = self.is_founded.get() && !unsettled.members && !unsettled.definitions;
+
         // Voters that have all restarted wait for a remote standby.
         let lacks_one_voter = down.len() == 1 && !self.is_remote(down[0]) && self.voters().len() >= 3;
-        if lacks_one_voter && is_unchanged && !up.iter().any(|server| server.is_impaired()) {
+        if lacks_one_voter && self.is_unchanged() && !up.iter().any(|server| server.is_impaired()) {
             self.check_majority_works("with one server down").await;
         }
         fastrand::shuffle(&mut down);
@@ -63,13 +69,13 @@ impl Cluster {
         for server in self.members() {
             server.forgotten.take();
             if self.setup.writeback {
-                server.host.disk.flush().expect("its files are readable");
+                server.flush();
             }
         }
         self.rank_members().await;
         // Damage that no scrub has met yet takes effect only at a later start.
-        let has_damage = self.members().iter().any(|server| server.is_impaired());
-        let lost_votes = self.unsettled.get().lost_votes && has_damage;
+
+        let lost_votes = self.unsettled.get().lost_votes && self.has_impaired();
         self.unsettled.set(Unsettled { lost_votes, ..Unsettled::default() });
         self.is_whole.set(true);
         self.load.is_resting.set(false);
@@ -87,7 +93,7 @@ impl Cluster {
         // No new event may be needed for this, because it would hide a commit that a standby has missed.
         self.require(async || self.check_converged().await).await?;
         self.require(async || self.check_placement().await).await?;
-        self.model.borrow_mut().trust_all();
+        self.model_mut().trust_all();
         for server in self.members() {
             self.require(async || {
                 let result = self.probe(Some(server)).await;
@@ -167,7 +173,7 @@ impl Cluster {
             let health = self.get(server, "/health").await;
             if !health.is_ok() {
                 let alerts = self.get(server, "/api/v1/alerts").await.json();
-                let alerts: Vec<_> = alerts.as_array().into_iter().flatten().map(|it| &it["text"]).collect();
+                let alerts: Vec<_> = items(&alerts).map(|it| &it["text"]).collect();
                 return check!(
                     false,
                     Unavailable,
@@ -179,12 +185,12 @@ impl Cluster {
             self.check_knows_sites(server).await?;
         }
         let logs: Vec<_> =
-            self.model.borrow().logs.iter().map(|(name, log)| (name.clone(), log.kind, log.end())).collect();
+            self.model().logs.iter().map(|(name, log)| (name.clone(), log.kind, log.end())).collect();
         for (pipeline, kind, end) in logs {
-            assert!(self.model.borrow().logs[&pipeline].existence == Existence::Live);
+            assert!(self.model().logs[&pipeline].existence == Existence::Live);
             let mut ends = Vec::new();
             for server in &members {
-                let response = self.get(server, &format!("{API}/{pipeline}")).await;
+                let response = self.get_pipeline(server, &pipeline).await;
                 let next = response.json()["next"].as_u64();
                 ensure!(next.is_some(), Unavailable, "{server} has no {pipeline}: {response}");
                 ends.push(next.unwrap_or_default());
@@ -204,12 +210,12 @@ impl Cluster {
         let replica = self.replica(server, pipeline).await;
         let has_leader = replica["leader"].is_string() && replica["problem"].is_null();
         ensure!(has_leader, Unavailable, "{server} has no working replica of {pipeline}: {replica}");
-        let voters = replica["voters"].as_array().map_or(&[][..], Vec::as_slice);
+        let voters = replica["voters"].as_array().map_or(0, Vec::len);
         let members = self.voters();
-        let all_vote = members.iter().all(|member| voters.contains(&member.to_string().into()));
+        let all_vote = members.iter().all(|member| member.votes_in(&replica));
         // With `replicas`, the voters may need a rebalance first, so `check_placement` checks them.
         check!(
-            all_vote && voters.len() == members.len() || self.replicas().is_some(),
+            all_vote && voters == members.len() || self.replicas().is_some(),
             Voters,
             "of {} members, {server} shows {replica}",
             members.len()

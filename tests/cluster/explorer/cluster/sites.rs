@@ -7,6 +7,7 @@ use serde_json::Value;
 use super::Cluster;
 use super::finding::{Checked, ensure};
 use super::handover::MAX_PAUSE;
+use super::http::items;
 use super::server::Server;
 use crate::scenario::{Fault, Who};
 use crate::tracer::tasks::{self, now, sleep};
@@ -34,8 +35,8 @@ impl Cluster {
         if self.servers.borrow().iter().all(|it| !it.is_at_second_site.get()) {
             return Ok(());
         }
-        let cluster = self.get(server, "/api/v1/cluster").await.json();
-        for shown in cluster["members"].as_array().into_iter().flatten() {
+        let cluster = self.view_of(server).await;
+        for shown in items(&cluster["members"]) {
             let member = self.members().into_iter().find(|it| shown["name"] == it.to_string());
             let is_right = member.is_none_or(|it| shown["remote_standby"] == self.is_remote(it));
             ensure!(is_right, Voters, "{server} shows the wrong site in {shown}");
@@ -45,13 +46,10 @@ impl Cluster {
 
     /// `cluster` is what `server` says.
     pub(super) fn check_no_remote_votes(&self, server: &Server, cluster: &Value) -> Checked {
-        let replicas = cluster["pipelines"].as_array().filter(|_| !self.unsettled.get().recovery);
-        for replica in replicas.into_iter().flatten() {
+        for replica in items(&cluster["pipelines"]).filter(|_| !self.unsettled.get().recovery) {
             for standby in self.remote_standbys() {
-                let votes =
-                    replica["voters"].as_array().is_some_and(|it| it.contains(&standby.to_string().into()));
                 ensure!(
-                    !votes,
+                    !standby.votes_in(replica),
                     RemoteStandby,
                     "{standby} is at the other site, and {server} shows {replica}"
                 );
@@ -67,7 +65,7 @@ impl Cluster {
         else {
             return;
         };
-        let is_sound = self.is_whole.get() && self.members().iter().all(|it| it.is_up() && !it.is_impaired());
+        let is_sound = self.is_whole.get() && self.is_sound();
         if matches!(span.servers, Who::Remote) && is_sound && !self.remote_standbys().is_empty() {
             let upsets = self.upsets.get();
             tasks::spawn(async move { self.note(self.check_no_write_waits(upsets).await) });
@@ -105,8 +103,7 @@ impl Cluster {
             return;
         }
         for server in self.voters() {
-            if self.get(server, "/api/v1/alerts").await.text().contains("the other site may have taken over")
-            {
+            if self.has_alert(server, "the other site may have taken over").await {
                 self.command(server, "cluster recover --yes").await;
                 return;
             }

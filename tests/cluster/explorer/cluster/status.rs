@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::finding::{Checked, check, ensure};
 use super::gossip::check_one_cluster;
+use super::http::items;
 use super::model::{Existence, Kind};
 use super::server::Server;
 use super::{Check, Cluster};
@@ -41,7 +42,7 @@ impl View {
     /// Returns the last time at which the server got a new grace period for this check.
     fn excused_at(&self, check: Check) -> Duration {
         let disturbed_at = self.server.disturbed_at.get();
-        let is_hung = self.server.host.disk.state() == DiskState::Hung;
+        let is_hung = self.server.disk() == DiskState::Hung;
         if check == Check::FalseHealth && !is_hung {
             disturbed_at.max(self.server.had_peer_at.get())
         } else {
@@ -52,25 +53,27 @@ impl View {
     /// Whether the server is the only voter of each of its replicas.
     fn votes_alone(&self) -> bool {
         let alone = json!([self.server.to_string()]);
-        let mut replicas = self.cluster["pipelines"].as_array().into_iter().flatten();
-        replicas.all(|replica| replica["voters"] == alone)
+        items(&self.cluster["pipelines"]).all(|replica| replica["voters"] == alone)
     }
 }
 
 pub(super) fn replica_in(cluster: &Value, pipeline: &str) -> Value {
-    let mut replicas = cluster["pipelines"].as_array().into_iter().flatten();
-    replicas.find(|replica| replica["name"] == pipeline).cloned().unwrap_or_default()
+    items(&cluster["pipelines"]).find(|replica| replica["name"] == pipeline).cloned().unwrap_or_default()
 }
 
 impl Cluster {
+    pub(super) async fn view_of(&self, server: &Server) -> Value {
+        self.get(server, "/api/v1/cluster").await.json()
+    }
+
     /// Returns `null` if the server has no replica, or doesn't respond.
     pub(super) async fn replica(&self, server: &Server, pipeline: &str) -> Value {
-        replica_in(&self.get(server, "/api/v1/cluster").await.json(), pipeline)
+        replica_in(&self.view_of(server).await, pipeline)
     }
 
     /// Returns a server's view of the cluster, without what it has only heard of other servers' pipelines.
     async fn own_replicas(&self, server: &Server) -> Value {
-        let mut cluster = self.get(server, "/api/v1/cluster").await.json();
+        let mut cluster = self.view_of(server).await;
         if let Some(pipelines) = cluster.get_mut("pipelines").and_then(Value::as_array_mut) {
             pipelines.retain(|it| !self.is_elsewhere(server, it["name"].as_str().unwrap_or_default()));
         }
@@ -92,8 +95,7 @@ impl Cluster {
         let name = absent.to_string();
         let alerts = self.get(server, "/api/v1/alerts").await.text();
         let replica = self.replica(server, self.main_pipeline()).await;
-        let is_voter = replica["voters"].as_array().is_some_and(|voters| voters.contains(&json!(name)));
-        let is_due = is_voter && !absent.is_up();
+        let is_due = absent.votes_in(&replica) && !absent.is_up();
         check!(
             !is_due || alerts.contains(&name),
             FalseHealth,
@@ -105,7 +107,7 @@ impl Cluster {
         // Since when each claim of each server has been false.
         let mut doubts: BTreeMap<(String, Check), Duration> = BTreeMap::new();
         loop {
-            let ends: BTreeMap<_, _> = self.replicated_ends();
+            let ends = self.replicated_ends();
             sleep(POLL_TIME).await;
             if !self.is_replicated.get() || self.is_whole.get() && self.setup.no_balance {
                 doubts.clear();
@@ -146,7 +148,7 @@ impl Cluster {
 
     /// Returns the known end of each pipeline that every member should have.
     fn replicated_ends(&self) -> BTreeMap<String, u64> {
-        let model = self.model.borrow();
+        let model = self.model();
         let logs = model
             .logs
             .iter()
@@ -162,8 +164,7 @@ impl Cluster {
         if !view.is_healthy || !has_replicas || self.unsettled.get().members {
             return Ok(());
         }
-        let is_hung =
-            server.host.disk.state() == DiskState::Hung && now() > server.disturbed_at.get() + HUNG_DISK_TIME;
+        let is_hung = server.disk() == DiskState::Hung && now() > server.disturbed_at.get() + HUNG_DISK_TIME;
         ensure!(!is_hung, FalseHealth, "{server} is healthy, although its disk hangs");
         if self.unsettled.get().definitions && view.votes_alone() {
             // A restored or converted pipeline begins with one voter, which takes events by itself.
@@ -223,10 +224,9 @@ fn check_voter(view: &View, views: &[View]) -> Checked {
         };
         for other in views.iter().filter(|other| other.server != server && other.is_healthy) {
             let replica = replica_in(&other.cluster, pipeline);
-            let is_voter =
-                replica["voters"].as_array().is_some_and(|all| all.contains(&server.to_string().into()));
+
             ensure!(
-                !is_voter || replica["warning"].is_string(),
+                !server.votes_in(&replica) || replica["warning"].is_string(),
                 FalseVoters,
                 "{server} has {next} of its {end} former events of {pipeline}, and {} shows it as a voter",
                 other.server

@@ -27,37 +27,38 @@ fn model(retention: &str) -> Model {
     model
 }
 
-fn failed(checked: Checked) -> Option<Check> {
-    checked.err().map(|finding| finding.check)
+#[track_caller]
+fn assert_finds(checked: Checked, check: Check) {
+    assert_eq!(checked.expect_err("a finding").check, check);
 }
 
 #[test]
 fn a_name_and_its_sequence_stay_together() {
-    assert_eq!(failed(model("all").observe(ORDERS, 1, "c", "a test")), Some(Check::Changed));
-    assert_eq!(failed(model("all").observe(ORDERS, 2, "a", "a test")), Some(Check::Doubled));
-    assert_eq!(failed(model("all").observe(ORDERS, 2, "d", "a test")), Some(Check::Invented));
+    assert_finds(model("all").observe(ORDERS, 1, "c", "a test"), Check::Changed);
+    assert_finds(model("all").observe(ORDERS, 2, "a", "a test"), Check::Doubled);
+    assert_finds(model("all").observe(ORDERS, 2, "d", "a test"), Check::Invented);
 }
 
 #[test]
 fn a_rewind_frees_only_the_later_sequences() {
     let mut model = model("all");
     model.log(ORDERS).rewind(1);
-    assert_eq!(failed(model.observe(ORDERS, 1, "c", "a test")), None);
-    assert_eq!(failed(model.observe(ORDERS, 0, "b", "a test")), Some(Check::Changed));
+    assert_eq!(model.observe(ORDERS, 1, "c", "a test"), Ok(()));
+    assert_finds(model.observe(ORDERS, 0, "b", "a test"), Check::Changed);
 }
 
 #[test]
 fn only_retention_may_remove_events() {
     let check = |retention, first, sequences: &[u64], seconds| {
         let replica = Replica { server: "n1", first, end: 2, sequences: sequences.iter().copied().collect() };
-        failed(model(retention).check_replica(ORDERS, &replica, Duration::from_secs(seconds)))
+        model(retention).check_replica(ORDERS, &replica, Duration::from_secs(seconds))
     };
-    assert_eq!(check("all", 0, &[0, 1], 9), None);
-    assert_eq!(check("all", 1, &[1], 9), Some(Check::Lost));
-    assert_eq!(check("8s", 1, &[1], 9), None);
-    assert_eq!(check("8s", 1, &[1], 7), Some(Check::RemovedEarly));
-    assert_eq!(check("1MiB", 1, &[1], 0), None);
-    assert_eq!(check("1MiB", 0, &[0], 0), Some(Check::Lost));
+    assert_eq!(check("all", 0, &[0, 1], 9), Ok(()));
+    assert_finds(check("all", 1, &[1], 9), Check::Lost);
+    assert_eq!(check("8s", 1, &[1], 9), Ok(()));
+    assert_finds(check("8s", 1, &[1], 7), Check::RemovedEarly);
+    assert_eq!(check("1MiB", 1, &[1], 0), Ok(()));
+    assert_finds(check("1MiB", 0, &[0], 0), Check::Lost);
 }
 
 #[test]
@@ -72,21 +73,21 @@ fn the_ledgers_model_finds_wrong_replies_answers_and_outputs() {
         check_ledger(&inputs, &calls, outputs)
     };
     let outputs = [deposit];
-    assert_eq!(failed(check(false, 5, &outputs)), None);
-    assert_eq!(failed(check(true, 5, &outputs)), Some(Check::WrongReply));
-    assert_eq!(failed(check(false, 0, &outputs)), Some(Check::WrongReply));
-    assert_eq!(failed(check(false, 5, &[json!({})])), Some(Check::WrongReply));
-    assert_eq!(failed(check(false, 5, &[])), Some(Check::Stuck));
+    assert_eq!(check(false, 5, &outputs), Ok(()));
+    assert_finds(check(true, 5, &outputs), Check::WrongReply);
+    assert_finds(check(false, 0, &outputs), Check::WrongReply);
+    assert_finds(check(false, 5, &[json!({})]), Check::WrongReply);
+    assert_finds(check(false, 5, &[]), Check::Stuck);
 }
 
 #[test]
 fn a_new_call_must_be_logged_whole_and_after_the_last_deploy() {
     let input = json!({"Transfer": {"from": "bank", "to": "ben", "amount": 5, "fee": 1}});
     let call = NewCall::new(&input.to_string());
-    assert_eq!(failed(call.check_logged(Some(&input), None)), None);
-    assert_eq!(failed(call.check_logged(None, Some("n2"))), Some(Check::Deploy));
+    assert_eq!(call.check_logged(Some(&input), None), Ok(()));
+    assert_finds(call.check_logged(None, Some("n2")), Check::Deploy);
     let trimmed = json!({"Transfer": {"from": "bank", "to": "ben", "amount": 5}});
-    assert_eq!(failed(call.check_logged(Some(&trimmed), None)), Some(Check::Deploy));
+    assert_finds(call.check_logged(Some(&trimmed), None), Check::Deploy);
 }
 
 #[test]
@@ -95,13 +96,13 @@ fn the_books_of_the_shop_show_a_lost_or_repeated_message() {
     let check = |placed, sold_cents: u64, anna: u64, order: &str| {
         let book = json!({"placed": placed, "reserved": {"2": 30}, "sold_cents": sold_cents});
         let accounts = json!({"cents": {"anna": anna, "shop": 20}, "reserved": {order: ["anna", 30]}});
-        failed(check_shop(&book, &accounts, &inputs))
+        check_shop(&book, &accounts, &inputs)
     };
-    assert_eq!(check(json!({}), 20, 50, "2"), None);
-    assert_eq!(check(json!({}), 20, 20, "2"), Some(Check::Lost));
-    assert_eq!(check(json!({}), 25, 50, "2"), Some(Check::Lost));
-    assert_eq!(check(json!({"3": 5}), 20, 50, "2"), Some(Check::Lost));
-    assert_eq!(check(json!({}), 20, 50, "1"), Some(Check::Lost));
+    assert_eq!(check(json!({}), 20, 50, "2"), Ok(()));
+    assert_finds(check(json!({}), 20, 20, "2"), Check::Lost);
+    assert_finds(check(json!({}), 25, 50, "2"), Check::Lost);
+    assert_finds(check(json!({"3": 5}), 20, 50, "2"), Check::Lost);
+    assert_finds(check(json!({}), 20, 50, "1"), Check::Lost);
 }
 
 #[test]
@@ -117,12 +118,12 @@ fn the_banks_model_finds_wrong_balances_and_lost_or_repeated_credits() {
         check_money(&unpaid, &totals)
     };
     let ok = r#"{"Ok":null}"#;
-    assert_eq!(failed(check(1, ok, "5", json!([-5, 5]))), None);
-    assert_eq!(failed(check(1, ok, "0", json!([0]))), Some(Check::WrongReply));
-    assert_eq!(failed(check(1, r#"{"Err":""}"#, "5", json!([0]))), Some(Check::WrongReply));
-    assert_eq!(failed(check(0, ok, "0", json!([0]))), Some(Check::Money));
-    assert_eq!(failed(check(2, ok, "10", json!([0]))), Some(Check::Money));
-    assert_eq!(failed(check(1, ok, "5", json!([-5, 10]))), Some(Check::Money));
+    assert_eq!(check(1, ok, "5", json!([-5, 5])), Ok(()));
+    assert_finds(check(1, ok, "0", json!([0])), Check::WrongReply);
+    assert_finds(check(1, r#"{"Err":""}"#, "5", json!([0])), Check::WrongReply);
+    assert_finds(check(0, ok, "0", json!([0])), Check::Money);
+    assert_finds(check(2, ok, "10", json!([0])), Check::Money);
+    assert_finds(check(1, ok, "5", json!([-5, 10])), Check::Money);
 }
 
 #[test]
@@ -133,11 +134,11 @@ fn an_uneven_spread_is_found() {
         let placed = |it: &str| Placed { leader: it[..1].to_owned(), voters: names(it) };
         all.iter().map(|it| (it.to_string(), placed(it))).collect()
     };
-    assert_eq!(failed(check_even_replicas(&on(&["abc", "dab"]), &names("abcd"))), None);
-    assert_eq!(failed(check_even_replicas(&on(&["abc", "bac"]), &names("abcd"))), Some(Check::Uneven));
-    assert_eq!(failed(check_even_replicas(&on(&["abc"]), &names("bcd"))), Some(Check::Uneven));
-    assert_eq!(failed(check_even_leaders(&on(&["abc", "bac"]))), None);
-    assert_eq!(failed(check_even_leaders(&on(&["abc", "acb"]))), Some(Check::Uneven));
+    assert_eq!(check_even_replicas(&on(&["abc", "dab"]), &names("abcd")), Ok(()));
+    assert_finds(check_even_replicas(&on(&["abc", "bac"]), &names("abcd")), Check::Uneven);
+    assert_finds(check_even_replicas(&on(&["abc"]), &names("bcd")), Check::Uneven);
+    assert_eq!(check_even_leaders(&on(&["abc", "bac"])), Ok(()));
+    assert_finds(check_even_leaders(&on(&["abc", "acb"])), Check::Uneven);
 }
 
 #[test]

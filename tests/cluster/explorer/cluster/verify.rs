@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::Cluster;
 use super::finding::{Checked, check, ensure};
-use super::http::API;
+use super::http::{API, items};
 use super::load::name_of;
 use super::model::{ORDERS, Replica};
 use super::server::Server;
@@ -20,7 +20,7 @@ impl Cluster {
     pub(super) async fn verify(&'static self) -> Result<(), Mended> {
         self.expect_input();
         self.require(async || self.check_stages_are_done().await).await?;
-        let pipelines: Vec<_> = self.model.borrow().logs.keys().cloned().collect();
+        let pipelines: Vec<_> = self.model().logs.keys().cloned().collect();
         for pipeline in &pipelines {
             for server in self.members() {
                 self.verify_replica(server, pipeline).await?;
@@ -30,7 +30,16 @@ impl Cluster {
         }
         for server in self.members() {
             self.require(async || self.check_no_damage(server).await).await?;
-            self.note(self.check_replays_agree(server).await);
+            // All services here are deterministic, so a replay for a snapshot must have the live stages'
+            // results.
+            if self.service.is_some() {
+                let warnings = self.service_status(server).await["warnings"].to_string();
+                self.note(check!(
+                    !warnings.contains("other results the second time"),
+                    WrongReply,
+                    "{server} warns: {warnings}"
+                ));
+            }
         }
         self.require(async || self.check_group_is_done().await).await?;
         if self.setup.archive && self.load.has_exact_archive.get() {
@@ -53,7 +62,7 @@ impl Cluster {
     async fn check_same_first(&self, pipeline: &str) -> Checked {
         let mut firsts = BTreeMap::new();
         for server in self.members() {
-            let first = self.get(server, &format!("{API}/{pipeline}")).await.json()["first"].as_u64();
+            let first = self.get_pipeline(server, pipeline).await.json()["first"].as_u64();
             firsts.insert(server.to_string(), first);
         }
         let is_same = firsts.values().min() == firsts.values().max();
@@ -62,28 +71,19 @@ impl Cluster {
 
     async fn check_no_damage(&self, server: &Server) -> Checked {
         let alerts = self.get(server, "/api/v1/alerts").await.json();
-        for alert in alerts.as_array().into_iter().flatten() {
+        for alert in items(&alerts) {
             ensure!(alert["kind"] != "replicas_differ", Changed, "{server} reports {}", alert["text"]);
             ensure!(alert["kind"] != "damaged", Unavailable, "{server} reports {}", alert["text"]);
         }
         Ok(())
     }
 
-    /// All services here are deterministic, so a replay for a snapshot must have the results of the live stages.
-    async fn check_replays_agree(&self, server: &Server) -> Checked {
-        if self.service.is_none() {
-            return Ok(());
-        }
-        let warnings = self.service_status(server).await["warnings"].to_string();
-        check!(!warnings.contains("other results the second time"), WrongReply, "{server} warns: {warnings}")
-    }
-
     async fn check_stages_are_done(&self) -> Checked {
         let leader = self.leader_of(ORDERS).await;
         ensure!(leader.is_some(), Unavailable, "{ORDERS} has no leader");
         let leader = leader.expect("it has one");
-        let response = self.get(leader, &format!("{API}/{ORDERS}")).await.json();
-        for stage in response["status"]["stages"].as_array().into_iter().flatten() {
+        let response = self.get_pipeline(leader, ORDERS).await.json();
+        for stage in items(&response["status"]["stages"]) {
             ensure!(stage["lag"] == 0, Stuck, "on {leader}, a stage doesn't finish: {stage}");
         }
         let Some(service) = self.service.as_ref().filter(|service| service.timers_end) else { return Ok(()) };
@@ -95,53 +95,39 @@ impl Cluster {
     }
 
     async fn verify_replica(&'static self, server: &'static Server, pipeline: &str) -> Result<(), Mended> {
-        let end = self.model.borrow().logs[pipeline].end();
-        let path = format!("{API}/{pipeline}");
+        let end = self.model().logs[pipeline].end();
+
         self.require(async || {
-            let next = self.get(server, &path).await.json()["next"].as_u64();
+            let next = self.get_pipeline(server, pipeline).await.json()["next"].as_u64();
             ensure!(next >= Some(end), Behind, "{pipeline} had {end} events, and {server} has {next:?}");
-            let events = match self.read(server, pipeline, "").await {
-                Ok(events) => events,
-                Err(error) => return check!(false, Unavailable, "{server} can't read {pipeline}: {error}"),
-            };
+            let events = self.read_all(server, pipeline).await?;
             // Retention may have continued during the read.
-            let first = self.get(server, &path).await.json()["first"].as_u64();
+            let first = self.get_pipeline(server, pipeline).await.json()["first"].as_u64();
             ensure!(first.is_some(), Unavailable, "{server} has lost {pipeline} during a read");
-            self.note(self.check_replica(server, pipeline, first.unwrap_or_default(), end, &events));
+            let first = first.unwrap_or_default();
+            let replica =
+                Replica { server: &server.to_string(), first, end, sequences: events.into_keys().collect() };
+            // With a wrong clock, retention may take any event for old.
+            let time = if self.load.has_true_clocks.get() { now() } else { Duration::MAX };
+            let needed = self.model().first_undelivered().filter(|_| pipeline == ORDERS).unwrap_or(u64::MAX);
+            let checked = self.model().check_replica(pipeline, &replica, time);
+            self.note(checked.and(check!(
+                first <= needed,
+                RemovedEarly,
+                "{server} begins at {first}, but the group still needs {needed}"
+            )));
             Ok(())
         })
         .await
     }
 
-    fn check_replica(
-        &self,
-        server: &Server,
-        pipeline: &str,
-        first: u64,
-        end: u64,
-        events: &BTreeMap<u64, Value>,
-    ) -> Checked {
-        let model = self.model.borrow();
-        let replica =
-            Replica { server: &server.to_string(), first, end, sequences: events.keys().copied().collect() };
-        // With a wrong clock, retention may take any event for old.
-        let time = if self.load.has_true_clocks.get() { now() } else { Duration::MAX };
-        model.check_replica(pipeline, &replica, time)?;
-        let needed = model.first_undelivered().filter(|_| pipeline == ORDERS).unwrap_or(u64::MAX);
-        check!(
-            first <= needed,
-            RemovedEarly,
-            "{server} begins at {first}, but the group still needs {needed}"
-        )
-    }
-
     /// Checks for the events whose sequences no response has named: of batches, routes and the input.
     async fn check_expected(&self, pipeline: &str) -> Checked {
-        if !self.model.borrow().logs[pipeline].keeps_all() {
+        if !self.model().logs[pipeline].keeps_all() {
             // Retention may have removed them before any reader came by.
-            self.model.borrow_mut().log(pipeline).expected.clear();
+            self.model_mut().log(pipeline).expected.clear();
         }
-        let missing = || self.model.borrow().logs[pipeline].expected.first().cloned();
+        let missing = || self.model().logs[pipeline].expected.first().cloned();
         if missing().is_none() {
             return Ok(());
         }
@@ -170,7 +156,7 @@ impl Cluster {
                 ensure!(earlier.is_none(), Doubled, "the archive has two lines for {}", event["sequence"]);
             }
         }
-        for (sequence, name) in &self.model.borrow().logs[ORDERS].events {
+        for (sequence, name) in &self.model().logs[ORDERS].events {
             ensure!(names.contains_key(sequence), Lost, "the archive lacks {name} at {sequence}");
             ensure!(names[sequence] == *name, Changed, "at {sequence}, the archive has {}", names[sequence]);
         }
@@ -186,7 +172,7 @@ impl Cluster {
             return check!(false, Unavailable, "{server} can't read the ledger's log or its outputs");
         };
         let outputs: Vec<_> = outputs.into_values().collect();
-        let checked = check_ledger(&inputs, &self.model.borrow().logs[name], &outputs);
+        let checked = check_ledger(&inputs, &self.model().logs[name], &outputs);
         if checked.as_ref().is_err_and(|finding| finding.check.ends_run()) {
             return checked;
         }

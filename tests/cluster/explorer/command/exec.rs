@@ -8,7 +8,7 @@ use std::{env, fs, io};
 
 use clap::Args;
 
-use super::{Result, runner};
+use super::{Result, about, runner};
 use crate::tracer::{self, Exit, Machines, Process, Settings, tasks};
 
 const MAX_VIRTUAL_TIME: Duration = Duration::from_secs(86_400);
@@ -28,7 +28,7 @@ pub(super) struct Options {
 /// Exits with the program's code. It has no standard input, and `SEED` chooses the order of its threads.
 pub(super) fn exec(Options { mut share, program, arguments }: Options) -> Result<bool> {
     for path in share.iter().chain([&program]) {
-        fs::metadata(path).map_err(|error| format!("{}: {error}", path.display()))?;
+        fs::metadata(path).map_err(about(path))?;
     }
     let program = absolute(program)?;
     let working_directory = env::current_dir()?;

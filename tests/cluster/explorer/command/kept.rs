@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use clap::ValueEnum;
 
 use super::runner::Runner;
-use super::{Result, names_in, read_scenario};
+use super::{Result, about, names_in, read_scenario};
 use crate::cluster::{Check, Finding, Report};
 use crate::scenario::Scenario;
 
@@ -36,9 +36,9 @@ pub(super) fn path_of(runner: &Runner, name: &str) -> PathBuf {
 impl Unmended {
     pub(super) fn read(runner: &Runner) -> Result<Self> {
         let path = runner.scenarios.join(LIST);
-        let text = fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let text = fs::read_to_string(&path).map_err(about(&path))?;
         let exists = |name: &str| path_of(runner, name).exists();
-        Ok(Self::parse(&text, exists).map_err(|error| format!("{}: {error}", path.display()))?)
+        Ok(Self::parse(&text, exists).map_err(about(&path))?)
     }
 
     fn parse(text: &str, exists: impl Fn(&str) -> bool) -> std::result::Result<Self, String> {

@@ -5,6 +5,7 @@ mod kept;
 mod runner;
 mod search;
 
+use std::fmt::Display;
 use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -114,6 +115,11 @@ fn run(Arguments { task, runner }: Arguments) -> Result<bool> {
     }
 }
 
+/// Puts a path before an error.
+fn about<E: Display>(path: &Path) -> impl Fn(E) -> String {
+    move |error| format!("{}: {error}", path.display())
+}
+
 fn load(runner: &Runner, name: &str) -> Result<Scenario> {
     if let Ok(seed) = name.parse() {
         return runner.generate(seed);
@@ -123,16 +129,14 @@ fn load(runner: &Runner, name: &str) -> Result<Scenario> {
 }
 
 fn read_scenario(path: &Path) -> Result<Scenario> {
-    let text = fs::read_to_string(path).map_err(|error| error.to_string());
-    Ok(text
-        .and_then(|text| Scenario::parse(&text))
-        .map_err(|error| format!("{}: {error}", path.display()))?)
+    let text = fs::read_to_string(path).map_err(about(path))?;
+    Ok(Scenario::parse(&text).map_err(about(path))?)
 }
 
 /// Returns the names of a directory's files that have this extension, in order and without it.
 fn names_in(directory: &Path, extension: &str) -> Result<Vec<String>> {
     let mut names = Vec::new();
-    for entry in fs::read_dir(directory).map_err(|error| format!("{}: {error}", directory.display()))? {
+    for entry in fs::read_dir(directory).map_err(about(directory))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
         names.extend(name.strip_suffix(extension).filter(|_| !name.starts_with('.')).map(str::to_owned));
     }

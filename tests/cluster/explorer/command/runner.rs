@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 
 use super::kept::Unmended;
-use super::{Result, names_in};
+use super::{Result, about, names_in};
 use crate::cluster::{self, Finding, Programs, Report, Service};
 use crate::scenario::{self, Scenario};
 use crate::tracer::{self, trace};
@@ -96,7 +96,7 @@ impl Runner {
             directory: self.programs.canonicalize()?,
         };
         if let Some(path) = trace {
-            trace::list_in(File::create(path).map_err(|error| format!("{}: {error}", path.display()))?);
+            trace::list_in(File::create(path).map_err(about(path))?);
         }
         tracer::isolate(lane)?;
         let report = cluster::run(scenario, programs)?;

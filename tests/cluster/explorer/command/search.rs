@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::kept::Unmended;
 use super::runner::Runner;
-use super::{Result, parse_seeds};
+use super::{Result, about, parse_seeds};
 use crate::cluster::{Check, Finding, Report};
 use crate::scenario::Scenario;
 
@@ -142,6 +142,6 @@ impl Search<'_> {
             format!("{scenario}\n# {}\n", report.history.join("\n# "))
         };
         let written = fs::create_dir_all(&self.options.findings).and_then(|()| fs::write(&path, text));
-        Ok(written.map_err(|error| format!("{}: {error}", path.display()))?)
+        Ok(written.map_err(about(&path))?)
     }
 }

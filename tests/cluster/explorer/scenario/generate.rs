@@ -350,7 +350,7 @@ impl Draw {
             let wait = self.expand("{|\nwait {time}|\nwait {time}}");
             lines.insert(self.random.usize(1..=lines.len()), line + &wait);
         }
-        if self.can_resend() && self.chance(40) {
+        if self.has("routes") && !self.has("retention") && !self.has("configured") && self.chance(40) {
             lines.insert(1, self.expand(RESEND));
         }
         if self.has("unstarted") {
@@ -359,10 +359,6 @@ impl Draw {
             }
         }
         lines.join("\n")
-    }
-
-    fn can_resend(&self) -> bool {
-        self.has("routes") && !self.has("retention") && !self.has("configured")
     }
 
     /// Draws each order of magnitude equally often.

@@ -5,8 +5,7 @@ use super::Scenario;
 /// Returns the smallest scenario that it finds for which `fails` is true, as it must be for this one.
 pub(crate) fn shrink(mut scenario: Scenario, mut fails: impl FnMut(&Scenario) -> bool) -> Scenario {
     let mut adopt = |scenario: &mut Scenario, candidate: Scenario| {
-        let is_adopted = candidate != *scenario && fails(&candidate);
-        if is_adopted {
+        if candidate != *scenario && fails(&candidate) {
             *scenario = candidate;
         }
     };

@@ -151,8 +151,9 @@ impl Thread {
         for name in names {
             parents.extend(self.resolve(*name)?.parent().map(Path::to_owned));
         }
-        let device = parents.first().and_then(|parent| fs::metadata(parent).ok()).map(|it| it.dev());
-        let Some(disk) = device.and_then(|device| self.host().disk_of(device)) else {
+        let Some(disk) =
+            parents.first().and_then(|parent| self.host().disk_of(fs::metadata(parent).ok()?.dev()))
+        else {
             return Ok(Answer::ByKernel);
         };
         disk.check_write()?;

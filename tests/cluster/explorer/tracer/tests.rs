@@ -46,6 +46,10 @@ impl Files {
         self.durability.sync(self.inode(name));
     }
 
+    fn flush(&mut self) {
+        self.durability.flush().expect("flushed");
+    }
+
     fn read(&self, name: &str) -> Option<Vec<u8>> {
         fs::read(self.root.join(name)).ok()
     }
@@ -85,7 +89,7 @@ fn a_synced_file_survives_only_with_a_synced_name() {
 fn each_unsynced_sector_is_old_or_new() {
     let overwrite = |files: &mut Files| {
         files.write("a", 0, &[1; 1_024]);
-        files.durability.flush().expect("flushed");
+        files.flush();
         files.write("a", 0, &[2; 1_024]);
     };
     let sectors = |files: &Files| {
@@ -100,7 +104,7 @@ fn each_unsynced_sector_is_old_or_new() {
 fn an_unsynced_append_never_damages_what_was_synced() {
     let append = |files: &mut Files| {
         files.write("a", 0, b"old");
-        files.durability.flush().expect("flushed");
+        files.flush();
         files.write("a", 3, b"new");
     };
     let expected = [&b"old"[..], b"old\0\0\0", b"oldnew"].map(|bytes| Some(bytes.to_vec()));
@@ -111,7 +115,7 @@ fn an_unsynced_append_never_damages_what_was_synced() {
 fn a_lost_truncation_brings_all_bytes_back() {
     let truncate = |files: &mut Files| {
         files.write("a", 0, &[1; 2_000]);
-        files.durability.flush().expect("flushed");
+        files.flush();
         files.durability.before_write(files.inode("a"), 700..u64::MAX).expect("saved");
         files.open("a").set_len(700).expect("truncated");
     };
@@ -126,7 +130,7 @@ fn a_rename_between_directories_is_atomic() {
     let rename = |files: &mut Files| {
         files.change_names(&["from"], |paths| fs::create_dir(&paths[0]));
         files.write("from/a", 0, b"moved");
-        files.durability.flush().expect("flushed");
+        files.flush();
         files.change_names(&["from/a", "b"], |paths| fs::rename(&paths[0], &paths[1]));
     };
     let places = |files: &Files| ["from/a", "b"].map(|name| files.read(name).is_some());
@@ -143,7 +147,7 @@ fn a_directory_whose_removal_is_lost_has_its_files_again() {
     let remove = |files: &mut Files| {
         files.change_names(&["old"], |paths| fs::create_dir(&paths[0]));
         files.write("old/a", 0, b"back");
-        files.durability.flush().expect("flushed");
+        files.flush();
         files.change_names(&["old/a"], |paths| fs::remove_file(&paths[0]));
         files.change_names(&["old"], |paths| fs::remove_dir(&paths[0]));
     };

@@ -17,7 +17,7 @@ impl Cluster {
         server: Option<&'static Server>,
     ) -> Result<(), String> {
         let number = self.next_number();
-        let later_call = service.draw_later_call(&self.model.borrow().logs[&service.logs[0]]);
+        let later_call = service.draw_later_call(&self.model().logs[&service.logs[0]]);
         let body = later_call.unwrap_or_else(|| service.draw_call(number));
         self.call_with_key(service, format!("call-{number}"), &body, server).await
     }
@@ -42,7 +42,7 @@ impl Cluster {
     ) -> Result<(), String> {
         let number = self.next_number();
         let (key, body) = (format!("new-call-{number}"), fill(template, number));
-        self.model.borrow_mut().new_calls.insert(key.clone(), NewCall::new(&body));
+        self.model_mut().new_calls.insert(key.clone(), NewCall::new(&body));
         self.call_with_key(service, key, &body, server).await
     }
 
@@ -77,7 +77,7 @@ impl Cluster {
         let (Some(sequence), Some(reply)) = (response["sequence"].as_u64(), response.get("reply")) else {
             return;
         };
-        let checked = self.model.borrow_mut().log(pipeline).note_reply(sequence, reply.to_string());
+        let checked = self.model_mut().log(pipeline).note_reply(sequence, reply.to_string());
         self.note(checked);
     }
 
@@ -101,11 +101,11 @@ impl Cluster {
         let parameter = if is_linearizable { "?timeout=0.3" } else { "?stale=true" };
         let key = query.key.as_ref().map(|key| format!("&key={key}")).unwrap_or_default();
         let log = service.log_of_key(query.key.as_deref());
-        let era = self.model.borrow().era;
-        let trusted_reads = self.model.borrow().logs[log].trusts_reads;
+        let era = self.model().era;
+        let trusted_reads = self.model().logs[log].trusts_reads;
         // A standby that has read an event may not have applied it, so only answered calls count.
-        let answered = self.model.borrow().logs[log].replies.keys().next_back().copied();
-        if !self.model.borrow().trusts(log, era) || !server.is_up() {
+        let answered = self.model().logs[log].replies.keys().next_back().copied();
+        if !self.model().trusts(log, era) || !server.is_up() {
             return Ok(());
         }
         let response = self
@@ -113,7 +113,7 @@ impl Cluster {
             .await;
         let is_refused = [400, 404].contains(&response.status) && self.is_whole.get();
         ensure!(!is_refused, CommandFailed, "{server} refuses the query `{name}{}`: {response}", query.body);
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         if !response.is_ok() || !model.trusts(log, era) {
             return Ok(());
         }

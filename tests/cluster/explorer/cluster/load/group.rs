@@ -27,12 +27,12 @@ impl Cluster {
         is_idle: bool,
     ) -> Result<(), Skipped> {
         self.load.has_had_group.set(true);
-        let old = self.model.borrow_mut().group.take();
+        let old = self.model_mut().group.take();
         if let Some(old) = old {
             self.ask(server, format!("DELETE {}", group_path(&old.name)), "").await;
         }
         let name = format!("group-{}", self.next_number());
-        let era = self.model.borrow().era;
+        let era = self.model().era;
         let settings = json!({"ack_wait": "2 s", "attempts": ATTEMPTS}).to_string();
         let response = self.ask(server, format!("PUT {}", group_path(&name)), &settings).await;
         self.tell(&format!("  {server} responds with {response}"));
@@ -41,7 +41,7 @@ impl Cluster {
             // The request has reached a server whose disk hangs or fails, so the step has taken place.
             return Ok(());
         }
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         let start = response.json()["position"].as_u64().filter(|_| model.trusts(ORDERS, era));
         let start = start.ok_or("the group wasn't created")?;
         model.group =
@@ -51,7 +51,7 @@ impl Cluster {
 
     /// Returns the group's name, if its worker is at work.
     fn working_group(&self) -> Option<String> {
-        let model = self.model.borrow();
+        let model = self.model();
         model
             .group
             .as_ref()
@@ -85,13 +85,13 @@ impl Cluster {
         let body = json!({"sequences": sequences, "lease": pulled["lease"]}).to_string();
         let response = self.ask(server, format!("POST {path}/ack"), &body).await;
         if response.is_ok() && response.json()["accepted"] == sequences.len() && is_current() {
-            self.model.borrow_mut().group.as_mut().expect("it is current").acknowledged.extend(sequences);
+            self.model_mut().group.as_mut().expect("it is current").acknowledged.extend(sequences);
         }
         events.len() == PULLED_EVENTS
     }
 
     fn note_delivery(&self, server: &Server, event: &Value) -> Checked {
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         let sequence = event["sequence"].as_u64().unwrap_or_default();
         let group = model.group.as_mut().expect("it is current");
         group.delivered.insert(sequence);
@@ -102,13 +102,13 @@ impl Cluster {
     /// Checks that the worker has got every event, and that the group still has its settings.
     pub(in crate::cluster) async fn check_group_is_done(&self) -> Checked {
         let Some(name) = self.working_group() else { return Ok(()) };
-        let missing = self.model.borrow().first_undelivered();
+        let missing = self.model().first_undelivered();
         let response = self.get(self.any_member(), &group_path(&name)).await;
         let status = response.json();
         ensure!(status["lag"] == 0, Stuck, "the group doesn't finish: {response}");
         // A group whose saved state is lost continues from its position, with the default settings.
         self.note(check!(status["attempts"] == ATTEMPTS, Group, "it has lost its settings: {response}"));
-        let is_skipped = missing.is_some() && missing == self.model.borrow().first_undelivered();
+        let is_skipped = missing.is_some() && missing == self.model().first_undelivered();
         self.note(check!(
             !is_skipped && status["expired"] == 0,
             Group,

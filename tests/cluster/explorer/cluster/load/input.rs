@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde_json::json;
 
 use super::name_of;
-use crate::cluster::finding::{Checked, ensure};
+use crate::cluster::finding::check;
 use crate::cluster::model::ORDERS;
-use crate::cluster::server::{INPUT, Server};
+use crate::cluster::server::INPUT;
 use crate::cluster::{Cluster, Skipped};
 use crate::tracer::tasks::{announce, sleep};
 
@@ -40,7 +40,7 @@ impl Cluster {
 
     /// Even a new pipeline reads the present file from its start.
     pub(in crate::cluster) fn expect_input(&self) {
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         self.load.input_lines.borrow().iter().for_each(|name| model.log(ORDERS).expect(name));
     }
 
@@ -70,21 +70,16 @@ impl Cluster {
         self.change_input(|file| writeln!(file, "{{not JSON"));
         sleep(ALERT_TIME).await;
         for server in self.members() {
-            self.note(self.check_shows_input(server).await);
+            let ran = self.command(server, "check").await;
+            self.note(check!(
+                !ran.is_ok() || !self.is_whole.get(),
+                FalseExit,
+                "the input is blocked, but {server} has {ran}"
+            ));
         }
         self.change_input(|file| file.set_len(length));
         self.load.is_resting.set(false);
         announce();
-        Ok(())
-    }
-
-    async fn check_shows_input(&self, server: &Server) -> Checked {
-        let ran = self.command(server, "check").await;
-        ensure!(
-            !ran.is_ok() || !self.is_whole.get(),
-            FalseExit,
-            "the input is blocked, but {server} has {ran}"
-        );
         Ok(())
     }
 }

@@ -36,6 +36,7 @@ const DEFAULT_PACE: Duration = Duration::from_millis(500);
 /// So long after a step, clients are at half their pace.
 const BUSY_TIME: Duration = Duration::from_secs(2);
 
+#[derive(Default)]
 pub(super) struct State {
     /// Set while the cluster settles. Clients then publish nothing new.
     pub(super) is_resting: Cell<bool>,
@@ -51,17 +52,13 @@ pub(super) struct State {
     answered: RefCell<Vec<Rc<retry::Answered>>>,
 }
 
-impl Default for State {
-    fn default() -> Self {
+impl State {
+    pub(super) fn new() -> Self {
         Self {
             is_resting: Cell::new(true),
             has_true_clocks: Cell::new(true),
-            has_had_group: Cell::new(false),
             has_exact_archive: Cell::new(true),
-            stirred_at: Cell::default(),
-            numbers: Cell::new(0),
-            input_lines: RefCell::default(),
-            answered: RefCell::default(),
+            ..Self::default()
         }
     }
 }
@@ -153,7 +150,7 @@ impl Cluster {
     }
 
     fn note_sent(&self, name: &str) {
-        self.model.borrow_mut().sent.insert(name.to_owned(), Sent { time: now(), is_retried: false });
+        self.model_mut().sent.insert(name.to_owned(), Sent { time: now(), is_retried: false });
     }
 
     /// Publishes to `orders` or calls the service, through this server or any. Returns the last response.
@@ -198,35 +195,34 @@ impl Cluster {
         request: &Request<'_>,
         names: &[String],
     ) -> Result<Option<Acknowledged>, Response> {
-        let era = self.model.borrow().era;
+        let era = self.model().era;
         let deadline = now() + RETRY_TIME;
-        let was_trusted = self.model.borrow().trusts(pipeline, era);
-        let earlier_end = self.model.borrow().logs[pipeline].end();
+        let was_trusted = self.model().trusts(pipeline, era);
+        let earlier_end = self.model().logs[pipeline].end();
         let mut is_local = false;
-        let is_call = self.model.borrow().logs[pipeline].kind == Kind::Calls;
+        let is_call = self.model().logs[pipeline].kind == Kind::Calls;
         loop {
             let server = only_server.unwrap_or_else(|| self.any_member());
-            is_local |=
-                server.is_apart.get() && self.model.borrow().streams().iter().any(|it| it == pipeline);
+            is_local |= server.is_apart.get() && self.model().streams().iter().any(|it| it == pipeline);
             let response = self.request(server, request).await;
             if response.is_ok() {
-                let counts = was_trusted && !is_local && self.model.borrow().trusts(pipeline, era);
+                let counts = was_trusted && !is_local && self.model().trusts(pipeline, era);
                 return Ok(counts.then_some(Acknowledged { server, response, earlier_end }));
             }
-            let is_trusted = was_trusted && self.model.borrow().trusts(pipeline, era);
+            let is_trusted = was_trusted && self.model().trusts(pipeline, era);
             // The cluster stays whole during a move.
             if is_trusted && self.setup.replicas.is_some() && self.is_whole.get() {
                 self.note(check!(response.status != 404, CommandFailed, "{server} responds with {response}"));
             }
             if is_call && is_trusted {
-                let is_first_attempt = !self.model.borrow().sent[&names[0]].is_retried;
+                let is_first_attempt = !self.model().sent[&names[0]].is_retried;
                 self.note(self.note_refusal(&names[0], &response.json()["code"], is_first_attempt));
             }
             if (400..500).contains(&response.status) || now() > deadline || only_server.is_some() {
                 return Err(response);
             }
             for name in names {
-                self.model.borrow_mut().sent.get_mut(name).expect("it was sent").is_retried = true;
+                self.model_mut().sent.get_mut(name).expect("it was sent").is_retried = true;
             }
             sleep(up_to(MAX_RETRY_PAUSE)).await;
         }

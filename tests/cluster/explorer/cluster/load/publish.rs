@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Acknowledged, name_of};
 use crate::cluster::Cluster;
-use crate::cluster::finding::{Checked, ensure};
+use crate::cluster::finding::{Checked, check, ensure};
 use crate::cluster::http::{API, Request, Response};
 use crate::cluster::model::{Existence, ORDERS, TARGETS};
 use crate::cluster::server::Server;
@@ -43,7 +43,7 @@ impl Cluster {
         let expect = last.map_or("none-retained".to_owned(), |last| last.to_string());
         match self.send_events(None, &format!("?key=guarded&expect={expect}"), &[self.new_event(0)]).await {
             Ok(sequence) => {
-                let mut model = self.model.borrow_mut();
+                let mut model = self.model_mut();
                 let log = model.log(ORDERS);
                 if last.is_some() || log.keeps_all() {
                     let checked = log.note_condition(last.map_or(-1, u64::cast_signed), sequence?);
@@ -73,7 +73,7 @@ impl Cluster {
         };
         self.note(self.note_acknowledged(ORDERS, &acknowledged, &names[names.len() - 1]));
         self.keep_for_retry(ORDERS, &request, &names);
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         for (event, name) in events.iter().zip(&names) {
             // After a failover, the events of one request needn't be adjacent.
             model.log(ORDERS).expect(name);
@@ -95,13 +95,7 @@ impl Cluster {
         let sequence = response.json()["sequence"].as_u64();
         ensure!(sequence.is_some(), WrongReply, "{server} has acknowledged {name} with {response}");
         let sequence = sequence.unwrap_or_default();
-        self.model.borrow_mut().observe(
-            pipeline,
-            sequence,
-            name,
-            &format!("an acknowledgement of {server}"),
-        )?;
-        ensure!(sequence >= *earlier_end, Reordered, "{name} got {sequence}, after {earlier_end} events");
-        Ok(())
+        self.model_mut().observe(pipeline, sequence, name, &format!("an acknowledgement of {server}"))?;
+        check!(sequence >= *earlier_end, Reordered, "{name} got {sequence}, after {earlier_end} events")
     }
 }

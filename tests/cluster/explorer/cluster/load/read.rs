@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::name_of;
 use crate::cluster::Cluster;
-use crate::cluster::finding::{Checked, ensure};
+use crate::cluster::finding::{Check, Checked, Finding, check, ensure};
 use crate::cluster::http::API;
 use crate::cluster::model::Kind;
 use crate::cluster::server::Server;
@@ -14,19 +14,13 @@ use crate::cluster::server::Server;
 /// A reader gets so many of the last events.
 const TAIL_EVENTS: u64 = 20;
 
-/// Checks that a read whose `last` event is this one has reached the event that a client has `seen` before.
-fn check_fresh(server: &Server, pipeline: &str, last: u64, seen: u64) -> Checked {
-    ensure!(last >= seen, StaleRead, "on {server}, {pipeline} ends at {last}, after a client saw {seen}");
-    Ok(())
-}
-
 impl Cluster {
     pub(super) async fn read_some(&self) {
-        let pipelines: Vec<_> = self.model.borrow().logs.keys().cloned().collect();
+        let pipelines: Vec<_> = self.model().logs.keys().cloned().collect();
         let pipeline = fastrand::choice(pipelines).expect("there is a pipeline");
         let (server, is_stale) = (self.any_member(), fastrand::bool());
-        let era = self.model.borrow().era;
-        let seen = self.model.borrow().logs[&pipeline].events.keys().next_back().copied();
+        let era = self.model().era;
+        let seen = self.model().logs[&pipeline].events.keys().next_back().copied();
         let counted = self.counts_read(server, &pipeline, era);
         // Reads fail during faults. Whether they work afterwards is checked when the cluster settles.
         let Ok(events) =
@@ -41,13 +35,17 @@ impl Cluster {
             && counted
             && self.counts_read(server, &pipeline, era)
         {
-            self.note(check_fresh(server, &pipeline, last, seen));
+            self.note(check!(
+                last >= seen,
+                StaleRead,
+                "on {server}, {pipeline} ends at {last}, after a client saw {seen}"
+            ));
         }
     }
 
     /// Whether a read that began in this era says something about the pipeline that the model knows.
     fn counts_read(&self, server: &Server, pipeline: &str, era: u64) -> bool {
-        let model = self.model.borrow();
+        let model = self.model();
         model.trusts(pipeline, era) && model.logs[pipeline].trusts_reads && !server.is_apart.get()
     }
 
@@ -58,7 +56,7 @@ impl Cluster {
         pipeline: &str,
         query: &str,
     ) -> Result<BTreeMap<u64, Value>, String> {
-        let era = self.model.borrow().era;
+        let era = self.model().era;
         let counts = || self.counts_read(server, pipeline, era);
         let counted = counts();
         let response = self.get(server, &format!("{API}/{pipeline}/events{query}")).await;
@@ -84,8 +82,21 @@ impl Cluster {
         Ok(events)
     }
 
+    /// Reads a whole pipeline, which must be available.
+    pub(in crate::cluster) async fn read_all(
+        &self,
+        server: &Server,
+        pipeline: &str,
+    ) -> Result<BTreeMap<u64, Value>, Finding> {
+        let unavailable = |error| Finding {
+            check: Check::Unavailable,
+            text: format!("{server} can't read {pipeline}: {error}"),
+        };
+        self.read(server, pipeline, "").await.map_err(unavailable)
+    }
+
     fn note_read(&self, server: &Server, pipeline: &str, previous: Option<u64>, event: &Value) -> Checked {
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         let sequence = event["sequence"].as_u64().unwrap_or(0);
         let kind = model.logs[pipeline].kind;
         if let Some(previous) = previous {

@@ -29,7 +29,7 @@ impl Cluster {
             key: request.key.map(str::to_owned),
             body: request.body.to_owned(),
             names: names.to_vec(),
-            era: self.model.borrow().era,
+            era: self.model().era,
         });
         self.load.answered.borrow_mut().push(Rc::clone(&answered));
         answered
@@ -37,7 +37,7 @@ impl Cluster {
 
     /// Now and then, returns an earlier request whose key the cluster must still know.
     pub(super) fn draw_old_request(&self) -> Option<Rc<Answered>> {
-        let (model, answered) = (self.model.borrow(), self.load.answered.borrow());
+        let (model, answered) = (self.model(), self.load.answered.borrow());
         let request = fastrand::choice(answered.iter())?;
         let is_known =
             model.trusts(&request.pipeline, request.era) && model.logs[&request.pipeline].keeps_all();
@@ -47,7 +47,7 @@ impl Cluster {
     pub(super) async fn retry_old(&self, answered: &Answered) {
         // An operator may remove the events while the request is on its way.
         for name in &answered.names {
-            self.model.borrow_mut().sent.get_mut(name).expect("it was sent").is_retried = true;
+            self.model_mut().sent.get_mut(name).expect("it was sent").is_retried = true;
         }
         self.retry(answered).await;
     }

@@ -67,11 +67,7 @@ fn code_of(problem: &[u8]) -> Value {
 pub(super) async fn send(connection: &Connection, frames: &[Frame<'_>]) -> io::Result<()> {
     let mut payload = Vec::new();
     frames.iter().for_each(|frame| frame.encode(&mut payload));
-    send_message(connection, payload).await
-}
-
-/// Libraries mask with the operating system's random numbers, so they wouldn't repeat. This mask is zero.
-async fn send_message(connection: &Connection, payload: Vec<u8>) -> io::Result<()> {
+    // Libraries mask with the operating system's random numbers, so they wouldn't repeat. This mask is zero.
     let mut message = vec![IS_FINAL | BINARY];
     match payload.len() {
         length @ ..126 => message.push(IS_MASKED | length as u8),
@@ -116,12 +112,11 @@ impl Cluster {
         let mut caller = Caller::default();
         loop {
             sleep(up_to(SILENCE / 4)).await;
-            if self.model.borrow().is_suspended {
+            if self.model().is_suspended {
                 continue;
             }
-            if caller.id == 0 || caller.era != self.model.borrow().era {
-                caller =
-                    Caller { id: fastrand::u128(1..), era: self.model.borrow().era, ..Caller::default() };
+            if caller.id == 0 || caller.era != self.model().era {
+                caller = Caller { id: fastrand::u128(1..), era: self.model().era, ..Caller::default() };
             }
             // Connections break during faults, and the client then takes another.
             let _ = self.converse(service, self.any_member(), &mut caller, pace).await;
@@ -138,23 +133,24 @@ impl Cluster {
         let open = async {
             let mut connection = self.connect(server).await?;
             connection.send(&format!("GET {API}/{}/connect", service.logs[0]), UPGRADE, "").await?;
-            let is_upgraded = connection.response().await?.status == 101;
-            if is_upgraded { Ok(connection) } else { Err(io::Error::from(ErrorKind::ConnectionRefused)) }
+            if connection.response().await?.status == 101 {
+                Ok(connection)
+            } else {
+                Err(io::Error::from(ErrorKind::ConnectionRefused))
+            }
         };
         let mut connection = timeout(SILENCE, open).await.ok_or(ErrorKind::TimedOut)??;
         let since = caller.since.filter(|_| !caller.unanswered.is_empty());
-        let mut hello = Vec::new();
         let (silence_millis, last_reply) = (SILENCE.as_millis() as u32, caller.last_reply);
-        Frame::Hello { version: wire::VERSION, client: caller.id, since, silence_millis, last_reply }
-            .encode(&mut hello);
+        let hello =
+            Frame::Hello { version: wire::VERSION, client: caller.id, since, silence_millis, last_reply };
         let resume =
             Frame::Resume { session: caller.session, received: caller.messages, time: caller.message_time };
-        resume.encode(&mut hello);
-        send_message(&connection, hello).await?;
+        send(&connection, &[hello, resume]).await?;
         caller.resent_below = caller.calls;
         let mut is_welcome = false;
         let mut heard_at = now();
-        while self.model.borrow().trusts(&service.logs[0], caller.era) && now() < heard_at + SILENCE {
+        while self.model().trusts(&service.logs[0], caller.era) && now() < heard_at + SILENCE {
             let has_input = connection.has_input()
                 || match select(pin!(connection.receive_more()), pin!(sleep(up_to(pace * 2)))).await {
                     Either::Left((received, _)) => received.map(|()| true)?,
@@ -169,7 +165,7 @@ impl Cluster {
             }
             let message = timeout(SILENCE, receive(&mut connection)).await.ok_or(ErrorKind::TimedOut)??;
             heard_at = now();
-            if !self.model.borrow().trusts(&service.logs[0], caller.era) {
+            if !self.model().trusts(&service.logs[0], caller.era) {
                 break;
             }
             for frame in Frames::new(&message) {
@@ -199,7 +195,7 @@ impl Cluster {
         let input = new.map_or_else(|| service.draw_first_call(unique), |template| fill(template, unique));
         let name = name_of(&input.parse().expect("it is JSON"));
         self.note_sent(&name);
-        self.model.borrow_mut().new_calls.extend(new.map(|_| (name, NewCall::new(&input))));
+        self.model_mut().new_calls.extend(new.map(|_| (name, NewCall::new(&input))));
         caller.calls += 1;
         caller.unanswered.insert(number, input.clone());
         send(connection, &[caller.ack(), Frame::Call { number, input: input.as_bytes() }]).await
@@ -245,7 +241,7 @@ impl Cluster {
                 if caller.last_reply.is_none_or(|last| last.number < number) {
                     caller.last_reply = Some(LastReply { number, sequence });
                 }
-                let mut model = self.model.borrow_mut();
+                let mut model = self.model_mut();
                 model.observe(
                     &service.logs[0],
                     sequence.cast_unsigned(),

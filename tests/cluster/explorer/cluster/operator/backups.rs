@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::members::START_TIME;
 use crate::cluster::finding::{Checked, check, ensure};
-use crate::cluster::http::API;
+use crate::cluster::http::{API, items};
 use crate::cluster::load::name_of;
 use crate::cluster::model::{Kind, Log, ORDERS};
 use crate::cluster::server::{DATA, Ran, Server};
@@ -54,8 +54,8 @@ fn restore_line(backup: &Backup, pipelines: &[String], options: &str) -> String 
 
 impl Cluster {
     pub(super) async fn back_up(&self, server: &Server, options: BackupOptions) {
-        let logs = self.model.borrow().logs.clone();
-        let earlier = self.manifests().into_keys().collect();
+        let logs = self.model().logs.clone();
+        let earlier: BTreeSet<_> = self.manifests().into_keys().collect();
         let mut line = format!("backup {DIRECTORY}");
         if let Some(keep) = options.keep {
             line += &format!(" --keep {keep}");
@@ -71,7 +71,7 @@ impl Cluster {
         // After `--full`, any other backup would share the backup's damaged file. And a replica must repair
         // the damage that a backup has met, without waiting for its next scrub.
         if !ran.is_ok() && (options.full || self.names_healing_damage(&ran.output)) {
-            ran = self.insist(&line, async || self.command(server, &line).await).await;
+            ran = self.insist_on_command(server, &line).await;
         }
         if !ran.is_ok() {
             // It may have added a backup, and removed the one that the model knows.
@@ -84,7 +84,16 @@ impl Cluster {
         self.backup.replace(Some(Backup { number, logs, is_replicated: self.is_replicated.get() }));
         if let Some(keep) = options.keep {
             let may_spare = !options.remove_deleted && ran.output.contains("--remove-deleted");
-            self.note(self.check_kept(earlier, number, keep, may_spare));
+            let kept: BTreeSet<_> = self.manifests().into_keys().collect();
+            // An attempt that was interrupted may have added one.
+            let all = &(&earlier | &kept) | &BTreeSet::from([number]);
+            let newest: BTreeSet<_> = all.into_iter().rev().take(keep.into()).collect();
+            let is_right = kept == newest || may_spare && kept.is_superset(&newest);
+            self.note(check!(
+                is_right,
+                FalseExit,
+                "`--keep {keep}` has left the backups {kept:?} instead of {newest:?}"
+            ));
         }
         self.routine_command(server, &format!("verify {DIRECTORY} --backup {number}")).await;
     }
@@ -97,15 +106,6 @@ impl Cluster {
             Some((number, String::from_utf8_lossy(bytes).into_owned()))
         });
         manifests.collect()
-    }
-
-    fn check_kept(&self, earlier: BTreeSet<u64>, number: u64, keep: u8, may_spare: bool) -> Checked {
-        let kept: BTreeSet<_> = self.manifests().into_keys().collect();
-        // An attempt that was interrupted may have added one.
-        let all = &(&earlier | &kept) | &BTreeSet::from([number]);
-        let newest: BTreeSet<_> = all.into_iter().rev().take(keep.into()).collect();
-        let is_right = kept == newest || may_spare && kept.is_superset(&newest);
-        check!(is_right, FalseExit, "`--keep {keep}` has left the backups {kept:?} instead of {newest:?}")
     }
 
     /// Flips a bit in a file of the newest backup, if there is one. `verify` must notice.
@@ -141,7 +141,7 @@ impl Cluster {
     }
 
     fn rewind_to(&self, backup: &Backup, is_restored: impl Fn(&Log) -> bool) {
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         model.logs.extend(backup.logs.clone().into_iter().filter(|(_, log)| is_restored(log)));
         model.era += 1;
         model.is_suspended = false;
@@ -162,7 +162,7 @@ impl Cluster {
         if backup.is_replicated != self.is_replicated.get() {
             return Err("the backup has the pipelines of a single server");
         }
-        let streams = self.model.borrow().streams();
+        let streams = self.model().streams();
         streams.iter().for_each(|pipeline| self.give_up(pipeline));
         self.update_unsettled(|it| it.definitions = true);
         if !self.is_calm() {
@@ -170,7 +170,7 @@ impl Cluster {
         }
         while self.finish_deletions().await.is_err() {}
         let line = restore_line(&backup, &streams, if is_stopped { "--stopped" } else { "" });
-        self.insist(&line, async || self.command(server, &line).await).await;
+        self.insist_on_command(server, &line).await;
         self.rewind_to(&backup, |log| log.kind == Kind::Stream);
         for pipeline in &streams {
             self.note(self.check_restore_is_done(server, pipeline).await);
@@ -179,7 +179,7 @@ impl Cluster {
             self.note(self.check_stages_wait().await);
             for pipeline in &streams {
                 let line = format!("pipeline start {pipeline}");
-                self.insist(&line, async || self.command(server, &line).await).await;
+                self.insist_on_command(server, &line).await;
             }
         }
         self.settle().await;
@@ -188,7 +188,7 @@ impl Cluster {
 
     /// After an exit code of 0, the pipeline must exist as in the backup, even if the command has skipped it.
     async fn check_restore_is_done(&self, server: &Server, pipeline: &str) -> Checked {
-        let response = self.get(server, &format!("{API}/{pipeline}")).await;
+        let response = self.get_pipeline(server, pipeline).await;
         ensure!(response.status != 404, FalseExit, "after a restore, {server} lacks {pipeline}");
         let is_local = response.is_ok() && response.json()["definition"]["consistency"].is_null();
         check!(!is_local || !self.is_replicated.get(), FalseExit, "after a restore, {pipeline} is local")
@@ -199,8 +199,8 @@ impl Cluster {
         let _ = self.publish(None, 0).await;
         sleep(STAGE_TIME).await;
         for server in self.members() {
-            let pipeline = self.get(server, &format!("{API}/{ORDERS}")).await.json();
-            for stage in pipeline["status"]["stages"].as_array().into_iter().flatten() {
+            let pipeline = self.get_pipeline(server, ORDERS).await.json();
+            for stage in items(&pipeline["status"]["stages"]) {
                 ensure!(stage["handled"] == 0, FalseExit, "after `--stopped`, {server} has run {stage}");
             }
         }
@@ -209,12 +209,12 @@ impl Cluster {
 
     pub(super) async fn restore_locally(&self, server: &Server) -> Result<(), Skipped> {
         let backup = self.last_backup(server).await?;
-        let streams = self.model.borrow().streams();
+        let streams = self.model().streams();
         let spare = self.start_spare();
         sleep(START_TIME).await;
         // Its `file` stage would write to the cluster's archive.
         let line = restore_line(&backup, &streams, "--local --stopped");
-        self.insist(&line, async || self.command(spare, &line).await).await;
+        self.insist_on_command(spare, &line).await;
         for pipeline in &streams {
             self.note(self.check_restored(spare, pipeline, &backup.logs[pipeline]).await);
         }
@@ -224,10 +224,7 @@ impl Cluster {
     }
 
     async fn check_restored(&self, spare: &Server, pipeline: &str, log: &Log) -> Checked {
-        let events = match self.read(spare, pipeline, "").await {
-            Ok(events) => events,
-            Err(error) => return check!(false, Unavailable, "{spare} can't read {pipeline}: {error}"),
-        };
+        let events = self.read_all(spare, pipeline).await?;
         let first = if log.keeps_all() { 0 } else { events.keys().next().copied().unwrap_or(u64::MAX) };
         for (sequence, name) in log.events.range(first..) {
             let restored = events.get(sequence).map(name_of);
@@ -239,7 +236,7 @@ impl Cluster {
 
     /// Empties a held server's directory, and restores into it.
     async fn restore_files(&self, server: &Server, backup: &Backup) -> Ran {
-        self.replace_data(server, &Image::empty_directory());
+        self.empty_disk(server);
         let files = Image::take(self.operator.host, DIRECTORY).expect("the backups are readable");
         files.without_times().put(server.host, DIRECTORY).expect("the disk has room");
         let ran = self
@@ -257,9 +254,9 @@ impl Cluster {
         let members = self.members();
         self.hold_and_stop(&members).await;
         self.begin_era();
-        self.model.borrow_mut().is_suspended = true;
+        self.model_mut().is_suspended = true;
         self.list_all_as_seeds();
-        members.iter().for_each(|member| self.replace_data(member, &Image::empty_directory()));
+        members.iter().for_each(|member| self.empty_disk(member));
         self.insist("restore --data", async || self.restore_files(server, &backup).await).await;
         self.rewind_to(&backup, |_| true);
         for member in members {
@@ -272,9 +269,7 @@ impl Cluster {
     }
 
     pub(super) async fn restore_server(&'static self, server: &'static Server) -> Result<(), Skipped> {
-        if !self.may_impair(server) {
-            return Err("the others wouldn't be a good majority");
-        }
+        self.check_impair(server)?;
         let backup = self.last_backup(server).await?;
         self.hold_and_stop(&[server]).await;
         server.is_apart.set(true);
@@ -284,10 +279,9 @@ impl Cluster {
         let ran = self.restore_files(server, &backup).await;
         let is_interrupted = self.disturbances() != faults;
         self.note(check!(ran.is_ok() || is_interrupted, CommandFailed, "`restore --data` has {ran}"));
-        server.is_held.set(false);
-        self.start(server);
+        self.release(server);
         sleep(APART_TIME).await;
-        self.replace_data(server, &Image::empty_directory());
+        self.empty_disk(server);
         // A response that is under way may still be from the restored server.
         sleep(Duration::from_millis(10)).await;
         server.is_apart.set(false);

@@ -8,7 +8,6 @@ use serde_json::json;
 
 use crate::cluster::Cluster;
 use crate::cluster::finding::{Checked, check, ensure};
-use crate::cluster::http::API;
 use crate::cluster::model::ORDERS;
 use crate::cluster::server::{HANDLER_TIME, Server};
 use crate::tracer::tasks::sleep;
@@ -21,7 +20,13 @@ impl Cluster {
         let name = format!("configured-{}", self.next_number());
         loop {
             let faults = self.disturbances();
-            self.reload_with(&name, is_invalid).await;
+            // A server that has just started doesn't handle the signal yet.
+            sleep(HANDLER_TIME * 2).await;
+            for server in self.members() {
+                self.edit_and_validate(server, &name, is_invalid).await;
+                server.reload();
+            }
+            sleep(RELOAD_TIME).await;
             let checked = self.check_reloaded(&name, is_invalid).await;
             if self.disturbances() == faults {
                 // Damage may keep a server from opening a pipeline.
@@ -39,16 +44,6 @@ impl Cluster {
         if !is_invalid {
             self.routine_command(self.any_member(), &format!("pipeline delete {name} --yes")).await;
         }
-    }
-
-    async fn reload_with(&self, pipeline: &str, is_invalid: bool) {
-        // A server that has just started doesn't handle the signal yet.
-        sleep(HANDLER_TIME * 2).await;
-        for server in self.members() {
-            self.edit_and_validate(server, pipeline, is_invalid).await;
-            server.reload();
-        }
-        sleep(RELOAD_TIME).await;
     }
 
     async fn edit_and_validate(&self, server: &Server, pipeline: &str, is_invalid: bool) {
@@ -71,7 +66,7 @@ impl Cluster {
     async fn check_reloaded(&self, pipeline: &str, is_invalid: bool) -> Checked {
         let expected = if is_invalid { 404 } else { 200 };
         for server in self.members() {
-            let response = self.get(server, &format!("{API}/{pipeline}")).await;
+            let response = self.get_pipeline(server, pipeline).await;
             ensure!(
                 response.status == expected,
                 Reload,

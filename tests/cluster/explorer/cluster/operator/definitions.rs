@@ -22,7 +22,7 @@ const MAX_EDIT_GAP: Duration = Duration::from_millis(10);
 
 impl Cluster {
     pub(super) fn check_changeable(&self, pipeline: &str) -> Result<(), Skipped> {
-        match self.model.borrow().logs.get(pipeline) {
+        match self.model().logs.get(pipeline) {
             _ if self.setup.configured => Err("the configuration defines the pipelines"),
             Some(log) if log.existence == Existence::Live => Ok(()),
             _ => Err("there is no such pipeline"),
@@ -54,8 +54,8 @@ impl Cluster {
         let faults = self.disturbances();
         let before = self.leader_of(pipeline).await;
         let elections = self.count_elections_of_others(pipeline, before);
-        self.model.borrow_mut().log(pipeline).set_retention(retention);
-        self.model.borrow_mut().forgets_keys = true;
+        self.model_mut().log(pipeline).set_retention(retention);
+        self.model_mut().forgets_keys = true;
         self.send_change(
             server,
             format!("PUT {API}/{pipeline}?force=true"),
@@ -88,7 +88,7 @@ impl Cluster {
 
     pub(super) async fn edit(&self, one: &Server, other: &Server) -> Result<(), Skipped> {
         self.check_changeable(ORDERS)?;
-        let pipeline = self.get(other, &format!("{API}/{ORDERS}")).await.json();
+        let pipeline = self.get_pipeline(other, ORDERS).await.json();
         let revision = pipeline["revision"].as_str().ok_or("the server doesn't respond")?;
         let edit = async |server, delay| {
             sleep(delay).await;
@@ -112,7 +112,7 @@ impl Cluster {
 
     pub(super) async fn resend(&'static self, server: &Server) -> Result<(), Skipped> {
         self.check_changeable(ORDERS)?;
-        if !self.model.borrow().logs[ORDERS].keeps_all() {
+        if !self.model().logs[ORDERS].keeps_all() {
             return Err("events could expire while there is no route");
         }
         let mut without_route = self.definition(ORDERS);
@@ -143,7 +143,7 @@ impl Cluster {
         if pipeline == ORDERS {
             self.begin_era();
         }
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         model.era += 1;
         model.log(pipeline).existence = Existence::Unknown;
         for (name, log) in &mut model.logs {
@@ -162,18 +162,18 @@ impl Cluster {
         }
         let is_deleted = self.send_change(server, format!("DELETE {API}/{pipeline}"), "").await.is_ok();
         if is_deleted && !self.unsettled.get().request {
-            self.model.borrow_mut().log(pipeline).existence = Existence::Deleted;
+            self.model_mut().log(pipeline).existence = Existence::Deleted;
         }
         Ok(())
     }
 
     fn streams_that_are(&self, existence: Existence) -> Vec<String> {
-        let model = self.model.borrow();
+        let model = self.model();
         model.streams().into_iter().filter(|name| model.logs[name].existence == existence).collect()
     }
 
     fn note_created(&self, pipeline: &str, trusts_reads: bool) {
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         model.era += 1;
         let log = model.log(pipeline);
         *log = Log::new(Kind::Stream, Existence::Live, &log.retention);
@@ -188,7 +188,7 @@ impl Cluster {
             if response.status == 201 {
                 self.note_created(pipeline, false);
             } else {
-                self.model.borrow_mut().log(pipeline).existence = Existence::Unknown;
+                self.model_mut().log(pipeline).existence = Existence::Unknown;
             }
             if self.is_replicated.get() {
                 let replica = self.replica(server, pipeline).await;
@@ -211,12 +211,12 @@ impl Cluster {
                 Ok(())
             })
             .await?;
-            self.model.borrow_mut().log(&pipeline).existence = Existence::Deleted;
+            self.model_mut().log(&pipeline).existence = Existence::Deleted;
         }
         for pipeline in self.streams_that_are(Existence::Deleted) {
             self.require(async || {
                 for server in self.members() {
-                    let response = self.get(server, &format!("{API}/{pipeline}")).await;
+                    let response = self.get_pipeline(server, &pipeline).await;
                     ensure!(
                         response.status == 404,
                         Unavailable,
@@ -236,7 +236,7 @@ impl Cluster {
         for pipeline in self.streams_that_are(Existence::Deleted) {
             let definition = self.definition(&pipeline).to_string();
             // A creation that fails may still take effect, and a mend ends the attempts before one succeeds.
-            self.model.borrow_mut().log(&pipeline).existence = Existence::Unknown;
+            self.model_mut().log(&pipeline).existence = Existence::Unknown;
             self.require(async || self.check_accepts(format!("POST {API}"), &definition).await).await?;
             self.note_created(&pipeline, true);
         }

@@ -6,7 +6,7 @@ use std::fs;
 use std::time::Duration;
 
 use crate::cluster::finding::check;
-use crate::cluster::http::API;
+use crate::cluster::http::{API, items};
 use crate::cluster::server::{DATA, Server};
 use crate::cluster::service::Service;
 use crate::cluster::{Cluster, Skipped};
@@ -86,7 +86,7 @@ impl Cluster {
         let service = self.service_with_other_build()?;
         self.log_result(service, chosen).await;
         self.begin_era();
-        self.model.borrow_mut().is_suspended = true;
+        self.model_mut().is_suspended = true;
         self.is_whole.set(false);
         // The new build would diverge from it.
         self.backup.take();
@@ -123,7 +123,7 @@ impl Cluster {
         })
         .await;
         // The calls stay, but any server may have written other outputs for them.
-        self.model.borrow_mut().log(&format!("{name}-outputs")).rewind(0);
+        self.model_mut().log(&format!("{name}-outputs")).rewind(0);
         self.repair_diverged().await;
         // Outputs differ only if a replica lacked some when the build changed, which few seeds bring about.
         self.await_that(async || {
@@ -145,7 +145,7 @@ impl Cluster {
         let (diverged, right): (Vec<_>, Vec<_>) =
             self.members().into_iter().partition(|it| it.is_apart.get());
         let line = format!("service snapshot {}", self.main_pipeline());
-        self.insist(&line, async || self.command(right[0], &line).await).await;
+        self.insist_on_command(right[0], &line).await;
         for server in &diverged {
             self.restart(server, || server.has_other_build.set(right[0].has_other_build.get())).await;
         }
@@ -178,17 +178,13 @@ impl Cluster {
             let is_own = |text: &str| text.contains(&name) && !text.starts_with("On the leader");
             let has_alert = async || {
                 let alerts = self.get(server, "/api/v1/alerts").await.json();
-                alerts
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .any(|alert| alert["text"].as_str().is_some_and(is_own))
+                items(&alerts).any(|alert| alert["text"].as_str().is_some_and(is_own))
             };
             self.await_that(async || check!(has_alert().await, Stuck, "no alert of {server} names {name}"))
                 .await;
             self.tell(&format!("  the operator removes {name} from {server}"));
             fs::remove_dir_all(entry.path()).expect("it can be removed");
-            server.host.disk.flush().expect("the files are readable");
+            server.flush();
             self.await_that(async || check!(!has_alert().await, Stuck, "{server} still warns of {name}"))
                 .await;
         }

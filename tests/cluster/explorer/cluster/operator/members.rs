@@ -13,7 +13,7 @@ use crate::cluster::server::{Ran, Server, excerpt};
 use crate::cluster::{Cluster, Skipped};
 use crate::scenario::{MissedChange, RecoverOptions};
 use crate::tracer::tasks::sleep;
-use crate::tracer::{DiskState, Exit, Image};
+use crate::tracer::{DiskState, Exit};
 
 const MAX_MEMBERS: usize = 7;
 
@@ -41,29 +41,24 @@ impl Cluster {
     pub(in crate::cluster) async fn restart(&self, server: &Server, change: impl FnOnce()) {
         self.hold_and_stop(&[server]).await;
         change();
-        server.is_held.set(false);
-        self.start(server);
+        self.release(server);
     }
 
     /// Starts a new cluster around the only server that has data, and replicates its pipelines.
     pub(super) async fn start_around(&'static self, first: &Server) {
         self.members().into_iter().for_each(|server| self.start(server));
-        self.replicate_streams(first).await;
+        if self.is_replicated.get() {
+            // Each pipeline gets its voters one by one, and survives the loss of a server only with the
+            // third.
+            self.update_unsettled(|it| it.definitions = true);
+            sleep(START_TIME).await;
+            let streams = self.model().streams();
+            for pipeline in streams {
+                let line = format!("cluster replicate {pipeline}");
+                self.insist_on_command(first, &line).await;
+            }
+        }
         self.settle().await;
-    }
-
-    async fn replicate_streams(&self, server: &Server) {
-        if !self.is_replicated.get() {
-            return;
-        }
-        // Each pipeline gets its voters one by one, and survives the loss of a server only with the third.
-        self.update_unsettled(|it| it.definitions = true);
-        sleep(START_TIME).await;
-        let streams = self.model.borrow().streams();
-        for pipeline in streams {
-            let line = format!("cluster replicate {pipeline}");
-            self.insist(&line, async || self.command(server, &line).await).await;
-        }
     }
 
     pub(super) async fn convert(&'static self) -> Result<(), Skipped> {
@@ -89,7 +84,7 @@ impl Cluster {
         }
         let new = self.add_member();
         new.is_at_second_site.set(is_remote != self.has_changed_site.get());
-        self.replace_data(new, &Image::empty_directory());
+        self.empty_disk(new);
         self.update_unsettled(|it| it.members = true);
         self.tell(&format!("  the new server is {new}"));
         self.start_among(new, &[new, peer]);
@@ -118,7 +113,7 @@ impl Cluster {
             return Ok(());
         }
         // A deletion that is under way may take effect after the probe.
-        let has_orders = self.model.borrow().logs[ORDERS].existence == Existence::Live;
+        let has_orders = self.model().logs[ORDERS].existence == Existence::Live;
         let faults = self.disturbances();
         let did_work = has_orders && self.is_calm() && self.probe(None).await.is_ok();
         let results = match servers {
@@ -153,9 +148,7 @@ impl Cluster {
     }
 
     pub(super) async fn remove(&self, server: &'static Server) -> Result<(), Skipped> {
-        if !self.may_impair(server) {
-            return Err("the others wouldn't be a good majority");
-        }
+        self.check_impair(server)?;
         self.is_whole.set(false);
         self.retire(server);
         self.run_remove(server).await;
@@ -237,7 +230,7 @@ impl Cluster {
         if options.damaged {
             survivors.truncate(1);
         }
-        if survivors.is_empty() || members.iter().any(|server| server.is_impaired()) {
+        if survivors.is_empty() || self.has_impaired() {
             return Err("no intact minority would survive");
         }
         survivors.extend(self.remote_standbys());
@@ -249,7 +242,11 @@ impl Cluster {
         let lost: Vec<_> = members.into_iter().filter(|server| !survivors.contains(server)).collect();
         // Only one comes back, because two could form a majority of their own.
         if options.comeback {
-            self.write_without(&survivors, lost[0]).await;
+            // This ends before the next checkpoint is likely, so that only the Raft log has the events.
+            self.cut_off(&survivors, &self.members());
+            self.wait_for_write(lost[0]).await;
+            // A standby applies the events, and writes its outputs, a moment after the leader has replied.
+            sleep(SYNC_TIME).await;
             if let Some(change) = options.missed {
                 self.change_on_lost_side(lost[0], change).await;
             }
@@ -285,7 +282,7 @@ impl Cluster {
 
     pub(super) fn begin_recovery(&self) {
         self.begin_era();
-        self.model.borrow_mut().is_suspended = true;
+        self.model_mut().is_suspended = true;
         self.update_unsettled(|it| (it.members, it.recovery) = (true, true));
         self.has_promoted.set(true);
         self.list_all_as_seeds();
@@ -299,7 +296,14 @@ impl Cluster {
     ) -> Ends {
         loop {
             let faults = self.disturbances();
-            self.start_survivors(survivors).await;
+            // The manual says to start every survivor. A fault that interrupts the recovery may still hold
+            // one up.
+            self.machines.network.conditions.take();
+            for server in survivors {
+                server.set_disk(DiskState::Healthy);
+                server.set_paused(false);
+                self.start_after_stop(server).await;
+            }
             let ends = self.ends_on(sources).await;
             // A leader shows an event that two standbys have, even if its own disk doesn't have it yet.
             sleep(SYNC_TIME).await;
@@ -313,25 +317,16 @@ impl Cluster {
     /// Runs `cluster recover` against the first survivor. The model keeps the events below `ends`.
     pub(super) async fn continue_from(&self, survivors: &[&Server], ends: &Ends) {
         self.insist("cluster recover", async || self.run_recover(survivors[0], survivors).await).await;
-        for (pipeline, log) in &mut self.model.borrow_mut().logs {
+        for (pipeline, log) in &mut self.model_mut().logs {
             log.rewind(ends.get(pipeline).copied().unwrap_or(0));
         }
     }
 
     /// Empties a server's disk, and keeps the server off until the caller releases it.
     pub(super) fn lose_for_good(&self, server: &Server) {
-        self.replace_data(server, &Image::empty_directory());
+        self.empty_disk(server);
         server.forgotten.take();
         server.is_held.set(true);
-    }
-
-    /// Cuts the `absent` servers off, and writes through another one. It returns before that server's next
-    /// checkpoint is likely, so that only its Raft log has the events.
-    async fn write_without(&'static self, absent: &[&'static Server], server: &'static Server) {
-        self.cut_off(absent, &self.members());
-        self.wait_for_write(server).await;
-        // A standby applies the events, and writes its outputs, a moment after the leader has replied.
-        sleep(SYNC_TIME).await;
     }
 
     /// Changes `orders` through a server that is about to be lost. The recovery must drop the change, so the
@@ -349,16 +344,6 @@ impl Cluster {
             }
         };
         self.tell(&format!("  {server} responds to the change with {}", response.status));
-    }
-
-    /// The manual says to start every survivor. A fault that interrupts the recovery may still hold one up.
-    async fn start_survivors(&'static self, survivors: &[&'static Server]) {
-        self.machines.network.conditions.take();
-        for server in survivors {
-            server.set_disk(DiskState::Healthy);
-            server.set_paused(false);
-            self.start_after_stop(server).await;
-        }
     }
 
     async fn check_names_no_leader(&self, server: &Server, pipeline: &str) -> Checked {
@@ -396,7 +381,7 @@ impl Cluster {
         if self.replica(server, self.main_pipeline()).await["leader"].is_string() {
             return ran;
         }
-        let has_good_disk = server.host.disk.state() == DiskState::Healthy;
+        let has_good_disk = server.disk() == DiskState::Healthy;
         let is_undisturbed = server.is_up() && server.disturbed_at.get() == disturbed_at;
         let has_cause = !is_undisturbed || !has_good_disk || !self.has_good_links();
         self.note(check!(has_cause, FalseExit, "there is no leader, but `cluster recover` had {ran}"));
@@ -410,7 +395,7 @@ impl Cluster {
             let mut end = 0;
             for server in servers.iter().filter(|server| !self.is_elsewhere(server, &pipeline)) {
                 let read = async || {
-                    let response = self.get(server, &format!("{API}/{pipeline}")).await;
+                    let response = self.get_pipeline(server, &pipeline).await;
                     let next = response.json()["next"].as_u64();
                     end = end.max(next.unwrap_or(0));
                     check!(next.is_some(), Unavailable, "the survivor {server} has no {pipeline}: {response}")

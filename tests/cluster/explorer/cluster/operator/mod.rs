@@ -51,7 +51,7 @@ impl Cluster {
             Action::Recover { .. } if unsettled.moves => true,
             Action::LoseSite { caught_up: true, .. } => true,
             Action::Recover { .. } | Action::LoseSite { .. } => {
-                unsettled.members || unsettled.definitions || self.members().iter().any(|it| it.is_impaired())
+                unsettled.members || unsettled.definitions || self.has_impaired()
             }
             Action::DamageAll { .. }
             | Action::CopyAll { .. }
@@ -116,7 +116,13 @@ impl Cluster {
             }
             Action::Copy { from, to } => self.copy(self.one(&from)?, self.one(&to)?).await?,
             Action::CopyAll { except: None } => self.move_disks(&self.members()).await,
-            Action::CopyAll { except: Some(staying) } => self.move_other_disks(self.one(&staying)?).await,
+            Action::CopyAll { except: Some(staying) } => {
+                // The server that stays may still claim to lead when the others return.
+                let staying = self.one(&staying)?;
+                let mut others = self.members();
+                others.retain(|server| *server != staying);
+                self.move_disks(&others).await;
+            }
             Action::CopySlowly => self.copy_slowly().await?,
             Action::Revert { server, time } => self.revert(self.one(&server)?, time).await?,
 
@@ -205,6 +211,10 @@ impl Cluster {
         }
     }
 
+    pub(super) async fn insist_on_command(&self, server: &Server, line: &str) -> Ran {
+        self.insist(line, async || self.command(server, line).await).await
+    }
+
     /// The caller must release the servers.
     pub(super) async fn hold_and_stop(&self, servers: &[&Server]) {
         self.is_whole.set(false);
@@ -214,7 +224,7 @@ impl Cluster {
 
     /// Call this before removing events. Whatever has positions in them is no longer checked.
     pub(super) fn begin_era(&self) {
-        let mut model = self.model.borrow_mut();
+        let mut model = self.model_mut();
         model.begin_era();
         model.group = None;
         self.load.has_exact_archive.set(false);
@@ -263,7 +273,7 @@ impl Cluster {
     }
 
     async fn promote(&self, server: &'static Server, pipeline: &str) -> Result<(), Skipped> {
-        if !self.is_replicated.get() || !self.model.borrow().logs.contains_key(pipeline) {
+        if !self.is_replicated.get() || !self.model().logs.contains_key(pipeline) {
             return Err("there is no such replicated pipeline");
         }
         self.has_promoted.set(true);
@@ -284,7 +294,7 @@ impl Cluster {
     async fn stall(&self, server: &Server) -> Result<(), Skipped> {
         let started_at = server.disturbed_at.get();
         // A server reads no body until it has opened the pipeline, which needs its disk.
-        let is_hung = server.host.disk.state() == DiskState::Hung;
+        let is_hung = server.disk() == DiskState::Hung;
         let mut connection = self.connect(server).await.map_err(|_| "the server is down")?;
         let line = format!("POST {API}/{ORDERS}/events");
         connection.send(&line, "Content-Length: 2\r\n", "{").await.map_err(|_| "the server is down")?;

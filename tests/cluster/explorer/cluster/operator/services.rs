@@ -65,7 +65,14 @@ impl Cluster {
             self.note(check!(again == sequence, WrongReply, "it fails at {sequence}, and then at {again}"));
         }
         let line = format!("service skip {} {sequence} --yes", service.name);
-        self.insist(&line, async || self.run_skip(server, &line, sequence).await).await;
+        self.insist(&line, async || {
+            // An attempt that was interrupted may have had its effect, and the command then refuses.
+            let ran = self.command(server, &line).await;
+            let status = self.leaders_service_status().await;
+            let is_skipped = status["skips"].as_array().is_some_and(|skips| skips.contains(&sequence.into()));
+            if is_skipped { Ran { exit: Exit::Code(0), ..ran } } else { ran }
+        })
+        .await;
         self.settle().await;
         for member in self.members() {
             self.await_that(async || {
@@ -90,14 +97,6 @@ impl Cluster {
         sequence.expect("the alert names it")
     }
 
-    /// An attempt that was interrupted may have had its effect, and the command then refuses.
-    async fn run_skip(&self, server: &Server, line: &str, sequence: u64) -> Ran {
-        let ran = self.command(server, line).await;
-        let status = self.leaders_service_status().await;
-        let is_skipped = status["skips"].as_array().is_some_and(|skips| skips.contains(&sequence.into()));
-        if is_skipped { Ran { exit: Exit::Code(0), ..ran } } else { ran }
-    }
-
     pub(super) async fn upgrade_service(&'static self, server: &Server) -> Result<(), Skipped> {
         let service = self.intact_service()?;
         let version =
@@ -108,7 +107,7 @@ impl Cluster {
             sleep(START_TIME).await;
         }
         let line = format!("service upgrade {} {}", service.name, version.number);
-        self.insist(&line, async || self.command(server, &line).await).await;
+        self.insist_on_command(server, &line).await;
         self.settle().await;
         for member in self.members() {
             self.await_that(async || {

@@ -19,12 +19,12 @@ impl Cluster {
     /// Only the events that no remote standby has may be lost.
     pub(super) async fn lose_site(&'static self, catches_up: bool, is_emptied: bool) -> Result<(), Skipped> {
         let (mut survivors, lost) = (self.remote_standbys(), self.voters());
-        if survivors.is_empty() || self.members().iter().any(|server| server.is_impaired()) {
+        if survivors.is_empty() || self.has_impaired() {
             return Err("no intact site would survive");
         }
         fastrand::shuffle(&mut survivors);
         let has_caught_up = catches_up && self.let_standbys_catch_up().await;
-        let known = self.model.borrow().logs.clone();
+        let known = self.model().logs.clone();
         self.begin_recovery();
         for server in &lost {
             if is_emptied {
@@ -51,8 +51,8 @@ impl Cluster {
         let has_all_messages =
             has_caught_up && self.service.as_ref().is_some_and(|it| it.partitions.is_some());
         // What is acknowledged from now on must outlast the return of the lost site, whose reads are outdated.
-        self.model.borrow_mut().is_suspended = false;
-        for (name, log) in &mut self.model.borrow_mut().logs {
+        self.model_mut().is_suspended = false;
+        for (name, log) in &mut self.model_mut().logs {
             log.trusts_reads = false;
             log.is_rewound = known[name].is_rewound || !has_all_messages;
         }
