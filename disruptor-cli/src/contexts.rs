@@ -62,12 +62,9 @@ pub(crate) fn path() -> Result<PathBuf> {
 impl Contexts {
     /// Reads all contexts. Without a file there are none.
     pub(crate) fn read() -> Result<Self> {
-        match path() {
-            Ok(path) => Self::read_from(&path),
-            // If there is no configuration directory, there are no contexts. That is only an error for
-            // commands that store a context.
-            Err(_) => Ok(Self::default()),
-        }
+        // If there is no configuration directory, there are no contexts. That is only an error for commands
+        // that store a context.
+        path().map_or_else(|_| Ok(Self::default()), |path| Self::read_from(&path))
     }
 
     fn read_from(path: &Path) -> Result<Self> {
@@ -93,8 +90,7 @@ impl Contexts {
             fs::create_dir_all(folder)?;
             files::replace_with_mode(path, &serde_json::to_vec_pretty(self)?, 0o600)
         };
-        let failed = |error| CommandError::failed(format!("cannot write {}: {error}", path.display()));
-        write().map_err(failed)
+        write().map_err(|error| CommandError::failed(format!("cannot write {}: {error}", path.display())))
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<&Context> {
@@ -145,9 +141,8 @@ impl Target {
         };
         // A token from the environment may be meant for another server, so it is used only if the context has
         // no token.
-        let own = |typed: &str| !shared.is_typed(typed);
-        let stored_token = context.token.filter(|_| own("token"));
-        let stored_ca = context.ca.filter(|_| own("ca"));
+        let stored_token = context.token.filter(|_| !shared.is_typed("token"));
+        let stored_ca = context.ca.filter(|_| !shared.is_typed("ca"));
         Ok(Self {
             url: Setting { value: context.url, origin: name.clone() },
             token: stored_token.map(|value| Setting { value, origin: name.clone() }).or(token),

@@ -1,7 +1,6 @@
 //! Errors: what is wrong, what to do about it, and the exit code.
 
 use std::io;
-use std::process::ExitCode;
 
 use anstyle::{AnsiColor, Style};
 use disruptor_client::{ConnectionFault, Error, Problem, api};
@@ -21,12 +20,6 @@ pub(crate) enum Code {
     Missing = 5,
 }
 
-impl From<Code> for ExitCode {
-    fn from(code: Code) -> Self {
-        Self::from(code as u8)
-    }
-}
-
 pub(crate) type Result<T = (), E = CommandError> = std::result::Result<T, E>;
 
 /// Why a command failed.
@@ -39,7 +32,7 @@ pub(crate) struct CommandError {
     /// The number of events that were published before the error.
     pub(crate) stored: u64,
     problems: Vec<Problem>,
-    is_broken_pipe: bool,
+    pub(crate) is_broken_pipe: bool,
 }
 
 impl CommandError {
@@ -47,8 +40,8 @@ impl CommandError {
         Self { text: text.into(), help: None, code, stored: 0, problems: vec![], is_broken_pipe: false }
     }
 
-    pub(crate) fn failed(text: impl Into<String>) -> Self {
-        Self::new(Code::Failed, text)
+    pub(crate) fn failed(text: impl ToString) -> Self {
+        Self::new(Code::Failed, text.to_string())
     }
 
     pub(crate) fn usage(text: impl Into<String>) -> Self {
@@ -90,10 +83,6 @@ impl CommandError {
         self
     }
 
-    pub(crate) fn is_broken_pipe(&self) -> bool {
-        self.is_broken_pipe
-    }
-
     /// Writes the error to the standard error.
     pub(crate) fn print(&self) {
         let (error, help) = (AnsiColor::Red.on_default().bold(), Style::new().bold());
@@ -104,7 +93,7 @@ impl CommandError {
             anstream::eprintln!("{error}error:{error:#} {}", self.text);
         }
         if self.stored > 0 {
-            let events = format!("{} event{}", self.stored, if self.stored == 1 { "" } else { "s" });
+            let events = crate::output::count(self.stored, "event");
             anstream::eprintln!("note: {events} had been published before this error: don't resend them");
         }
         if let Some(text) = &self.help {

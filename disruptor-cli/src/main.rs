@@ -31,10 +31,10 @@ fn main() -> ExitCode {
     match commands::run(Arguments::read()) {
         Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe, as in `disruptor event read orders | head`.
-        Err(failure) if failure.is_broken_pipe() => ExitCode::SUCCESS,
+        Err(failure) if failure.is_broken_pipe => ExitCode::SUCCESS,
         Err(failure) => {
             failure.print();
-            failure.code.into()
+            ExitCode::from(failure.code as u8)
         }
     }
 }

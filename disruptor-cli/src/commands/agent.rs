@@ -48,7 +48,7 @@ impl Agent {
                     );
                 }
                 if shared.output.is_data() {
-                    return show(shared.output, &json!(agents), &[]);
+                    return show(shared.output, agents, &[]);
                 }
                 let row = |it: &AgentStatus| {
                     json!({
@@ -58,7 +58,7 @@ impl Agent {
                         "dead": it.dead, "last_error": it.last_error,
                     })
                 };
-                show(shared.output, &agents.iter().map(row).collect(), FIELDS)
+                show(shared.output, Vec::from_iter(agents.iter().map(row)), FIELDS)
             }
             Self::Restart { name } => {
                 client.restart_agent(&name)?;

@@ -1,7 +1,6 @@
 //! `disruptor alerts`
 
 use clap::Args;
-use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
@@ -35,6 +34,6 @@ impl Alerts {
         if alerts.is_empty() {
             anstream::eprintln!("no alerts");
         }
-        show(shared.output, &json!(alerts), &["level", "kind", "pipeline", "stage", "since", "text", "help"])
+        show(shared.output, alerts, &["level", "kind", "pipeline", "stage", "since", "text", "help"])
     }
 }

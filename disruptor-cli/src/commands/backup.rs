@@ -137,7 +137,7 @@ impl Take {
         let report = self.keep.into_iter().fold(request, |request, count| request.keep(count.get())).run()?;
         report.warnings.iter().for_each(|warning| anstream::eprintln!("warning: {}", plain(warning)));
         report.failures.iter().for_each(|(pipeline, error)| print_error(pipeline, error));
-        let shown = show(shared.output, &report.pipelines.iter().map(row).collect(), COLUMNS);
+        let shown = show(shared.output, Value::from_iter(report.pipelines.iter().map(row)), COLUMNS);
         let (number, bytes) = (report.number, report.written_bytes);
         if !report.failures.is_empty() {
             let names = Vec::from_iter(report.failures.iter().map(|(name, _)| format!("`{}`", plain(name))));
@@ -167,7 +167,7 @@ fn list(shared: &Shared, directory: &Path) -> Result {
             }),
             Err(error) => json!({"backup": number, "problem": error.text()}),
         });
-    show(shared.output, &rows.collect(), &["backup", "time", "pipelines", "bytes", "problem"])
+    show(shared.output, Value::from_iter(rows), &["backup", "time", "pipelines", "bytes", "problem"])
 }
 
 impl Selection {
@@ -203,13 +203,12 @@ impl Restore {
                 "find an earlier backup with `disruptor backup --list DIRECTORY`, and pass `--backup`",
             ));
         }
-        let names = match &self.data {
+        let names = HashSet::<String>::from_iter(match &self.data {
             Some(data) => self.to_directory(&backup, &selected, data)?,
             None => self.to_server(&backup, shared)?,
-        };
-        let names = HashSet::<String>::from_iter(names);
+        });
         let restored = selected.iter().filter(|pipeline| names.contains(pipeline.name()));
-        let shown = show(shared.output, &restored.map(|pipeline| row(pipeline)).collect(), COLUMNS);
+        let shown = show(shared.output, Value::from_iter(restored.map(|pipeline| row(pipeline))), COLUMNS);
         anstream::eprintln!(
             "restored {} from backup {}",
             count(names.len() as u64, "pipeline"),
@@ -256,8 +255,7 @@ impl Restore {
         selected: &[&BackedUpPipeline],
         data: &Path,
     ) -> Result<Vec<String>> {
-        let failed = |error: disruptor_server::Error| CommandError::failed(error.to_string());
-        let directory = DataDirectory::lock(data).map_err(failed)?.stopped(self.stopped);
+        let directory = DataDirectory::lock(data).map_err(CommandError::failed)?.stopped(self.stopped);
         let (existing, new): (Vec<&BackedUpPipeline>, _) =
             selected.iter().partition(|it| directory.has(it.name()));
         if let Some(pipeline) = existing.first().filter(|_| !self.skip_existing) {
@@ -270,8 +268,9 @@ impl Restore {
         }
         new.iter().try_for_each(|pipeline| backup.verify(pipeline))?;
         for pipeline in &new {
-            let definition =
-                directory.restore(pipeline.name(), &mut backup.records(pipeline)).map_err(failed)?;
+            let definition = directory
+                .restore(pipeline.name(), &mut backup.records(pipeline))
+                .map_err(CommandError::failed)?;
             if directory.stops(&definition) {
                 note_stopped(&definition.name);
             }
@@ -297,7 +296,7 @@ impl Verify {
             }
         }
         let (number, damaged) = (backup.number(), selected.len() - rows.len());
-        let shown = show(shared.output, &rows.into(), COLUMNS);
+        let shown = show(shared.output, rows, COLUMNS);
         if damaged > 0 {
             return Err(CommandError::failed(format!(
                 "backup {number} can't restore {}",

@@ -68,7 +68,7 @@ impl Bench {
             "p99.9": time(times[2]),
             "longest": time(times[3]),
         });
-        show(shared.output, &row, FIELDS)
+        show(shared.output, row, FIELDS)
     }
 
     /// Returns the latency of each request and the total duration, in seconds.
@@ -88,15 +88,12 @@ impl Bench {
             }
             Ok::<_, CommandError>(times)
         };
-        let results: Vec<_> = thread::scope(|scope| {
+        let results: Result<Vec<_>> = thread::scope(|scope| {
             let clients: Vec<_> = (0..self.clients).map(|_| scope.spawn(publish)).collect();
             clients.into_iter().map(|client| client.join().expect("it doesn't panic")).collect()
         });
         let seconds = begun.elapsed().as_secs_f64();
-        let mut times = vec![];
-        for result in results {
-            times.extend(result?);
-        }
+        let times = results?.concat();
         if times.is_empty() {
             return Err(CommandError::failed("no request completed in time").help("measure for longer"));
         }

@@ -52,7 +52,7 @@ struct Part {
 }
 
 fn pretty(value: &impl Serialize) -> Result<Vec<u8>> {
-    serde_json::to_vec_pretty(value).map_err(|error| CommandError::failed(error.to_string()))
+    serde_json::to_vec_pretty(value).map_err(CommandError::failed)
 }
 
 /// Masks the texts of errors and alerts, which can quote an event, and a definition's examples.
@@ -76,13 +76,15 @@ fn mask_texts(value: &mut Value) {
 impl Bundle {
     pub(crate) fn run(self, shared: &Shared) -> Result {
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        let default = || PathBuf::from(format!("disruptor-support-{}.tar.gz", time.replace(':', "")));
-        let path = self.file.clone().unwrap_or_else(default);
+        let path = self
+            .file
+            .clone()
+            .unwrap_or_else(|| format!("disruptor-support-{}.tar.gz", time.replace(':', "")).into());
         let failed = |error| CommandError::failed(format!("cannot write {}: {error}", path.display()));
         let file = File::create_new(&path).map_err(failed)?;
         let client = client::connect(shared)?;
         let parts = self.parts(&client, &Target::of(shared)?, &time);
-        let rows: Vec<_> = parts
+        let rows: Value = parts
             .iter()
             .map(|part| {
                 let missing = part.text.as_ref().err().map(ToString::to_string);
@@ -100,7 +102,7 @@ impl Bundle {
             archive.append_data(&mut header, name, &text[..]).map_err(failed)?;
         }
         archive.into_inner().and_then(GzEncoder::finish).and_then(|mut file| file.flush()).map_err(failed)?;
-        show(shared.output, &rows.into(), &["file", "contents", "missing"])?;
+        show(shared.output, rows, &["file", "contents", "missing"])?;
         let exception = if self.log.is_some() { ", unless the log has them" } else { "" };
         anstream::eprintln!("wrote {}; it has no events, tokens or other secrets{exception}", path.display());
         Ok(())
@@ -144,7 +146,7 @@ impl Bundle {
         );
         add("alerts.json", "the active alerts", asked(client.alerts().map(|it| json!(it))));
         add("agents.json", "the state of each agent", asked(client.agents().map(|it| json!(it))));
-        let report = doctor::inspect(&self.data).and_then(|findings| pretty(&doctor::report(&findings)));
+        let report = doctor::inspect(&self.data).and_then(|findings| pretty(&json!(findings)));
         add("doctor.json", "sources of latency on this machine", report);
         if let Some(file) = &self.config {
             add("settings.json", "the settings of the server, without secrets", masked_settings(file));
@@ -168,7 +170,7 @@ fn masked_settings(file: &Path) -> Result<Vec<u8>> {
 
 /// Returns the last lines of a file.
 fn end_of(path: &Path) -> Result<Vec<u8>> {
-    let read = || {
+    let read = || -> std::io::Result<_> {
         let mut file = File::open(path)?;
         let length = file.metadata()?.len();
         file.seek(SeekFrom::Start(length.saturating_sub(MAX_LOG_BYTES)))?;
@@ -180,7 +182,5 @@ fn end_of(path: &Path) -> Result<Vec<u8>> {
         }
         Ok(text)
     };
-    read().map_err(|error: std::io::Error| {
-        CommandError::usage(format!("cannot read {}: {error}", path.display()))
-    })
+    read().map_err(|error| CommandError::usage(format!("cannot read {}: {error}", path.display())))
 }

@@ -46,7 +46,7 @@ impl Check {
         let name = format!("{level:?}").to_uppercase();
         match shared.output {
             Format::Table => println!("{name}: {text}"),
-            format => show(format, &json!({"state": name.to_lowercase(), "text": text}), &[])?,
+            format => show(format, json!({"state": name.to_lowercase(), "text": text}), &[])?,
         }
         process::exit(level as i32);
     }

@@ -83,17 +83,14 @@ impl Config {
                     None => own_settings(shared)?,
                 };
                 let fields = ["setting", "value", "origin"];
-                let rows: Vec<_> = rows
-                    .into_iter()
-                    .map(|(setting, value, from)| {
-                        let mut row = json!({"setting": setting, "value": value});
-                        if origin {
-                            row["origin"] = from.into();
-                        }
-                        row
-                    })
-                    .collect();
-                show(shared.output, &rows.into(), &fields[..if origin { 3 } else { 2 }])
+                let rows = rows.into_iter().map(|(setting, value, from)| {
+                    let mut row = json!({"setting": setting, "value": value});
+                    if origin {
+                        row["origin"] = from.into();
+                    }
+                    row
+                });
+                show(shared.output, Value::from_iter(rows), &fields[..if origin { 3 } else { 2 }])
             }
             Self::Token { name, role, pipelines } => token(shared, name, role, &pipelines),
         }
@@ -114,11 +111,8 @@ fn write_example(path: &Path) -> Result {
 
 /// Returns the settings of a server, each with its value and its origin. Secrets are hidden.
 pub(crate) fn settings(file: &Path) -> Result<Vec<(String, Value, String)>> {
-    let all = disruptor_server::config_settings(file)?;
-    let row = |it: disruptor_server::ConfigSetting| {
-        (it.name, it.value, it.place.unwrap_or_else(|| "default".to_owned()))
-    };
-    Ok(all.into_iter().map(row).collect())
+    let all = disruptor_server::config_settings(file)?.into_iter();
+    Ok(all.map(|it| (it.name, it.value, it.place.unwrap_or_else(|| "default".to_owned()))).collect())
 }
 
 /// Returns the CLI's own settings.
@@ -131,8 +125,7 @@ fn own_settings(shared: &Shared) -> Result<Vec<(String, Value, String)>> {
 }
 
 fn token(shared: &Shared, name: String, role: Role, pipelines: &[String]) -> Result {
-    let made = Token::generate(name, role);
-    let (secret, entry) = made.map_err(|error| CommandError::failed(error.to_string()))?;
+    let (secret, entry) = Token::generate(name, role).map_err(CommandError::failed)?;
     if !pipelines.is_empty() {
         Server::builder().scoped_token(entry.clone(), pipelines).check()?;
     }
@@ -142,7 +135,7 @@ fn token(shared: &Shared, name: String, role: Role, pipelines: &[String]) -> Res
         if !pipelines.is_empty() {
             entry["pipelines"] = json!(pipelines);
         }
-        return show(shared.output, &json!({"token": secret, "entry": entry}), &[]);
+        return show(shared.output, json!({"token": secret, "entry": entry}), &[]);
     }
     let mut out = std::io::stdout().lock();
     writeln!(out, "The token, which is shown only once:\n\n{secret}\n\nFor the configuration:\n")?;

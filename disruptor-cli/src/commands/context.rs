@@ -48,8 +48,8 @@ impl Command {
                     let has_token = context.token.is_some();
                     json!({"current": current, "name": name, "url": context.url, "token": has_token})
                 };
-                let rows: Vec<_> = contexts.contexts.iter().map(row).collect();
-                return show(shared.output, &rows.into(), &["current", "name", "url", "token"]);
+                let rows = Vec::from_iter(contexts.contexts.iter().map(row));
+                return show(shared.output, rows, &["current", "name", "url", "token"]);
             }
             Self::Use { name } => {
                 let url = contexts.get(&name)?.url.clone();
@@ -63,7 +63,7 @@ impl Command {
                 };
                 let context = Context { url, token: shared.token.clone(), ca: shared.ca.clone() };
                 // Building a client validates the URL.
-                client::builder(&target(&context)).build()?;
+                connect(&context)?;
                 contexts.contexts.insert(name.clone(), context);
                 anstream::eprintln!("stored `{name}`; select it with `disruptor context use {name}`");
             }
@@ -78,12 +78,12 @@ impl Command {
     }
 }
 
-fn target(context: &Context) -> Target {
+fn connect(context: &Context) -> Result<client::Client> {
     fn stored<T>(value: T) -> Setting<T> {
         Setting { value, origin: String::new() }
     }
     let Context { url, token, ca } = context.clone();
-    Target { url: stored(url), token: token.map(stored), ca: ca.map(stored) }
+    Ok(client::builder(&Target { url: stored(url), token: token.map(stored), ca: ca.map(stored) }).build()?)
 }
 
 /// Check a token, and store it for later commands
@@ -115,7 +115,7 @@ impl Login {
         let token = if shared.is_typed("token") { shared.token.clone() } else { None };
         let ca = present.ca.map(|ca| ca.value);
         let mut context = Context { url: url.clone(), token: None, ca };
-        let needs_token = match client::builder(&target(&context)).build()?.version() {
+        let needs_token = match connect(&context)?.version() {
             Ok(_) => false,
             Err(error) if error.status() == Some(401) => true,
             Err(error) => return Err(error.into()),
@@ -123,7 +123,7 @@ impl Login {
         if needs_token {
             context.token = Some(token.map_or_else(|| ask(&url), Ok)?);
         }
-        client::builder(&target(&context)).build()?.version().map_err(|error| {
+        connect(&context)?.version().map_err(|error| {
             let failure = CommandError::from(error);
             if failure.code == Code::Denied {
                 return failure

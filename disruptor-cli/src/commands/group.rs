@@ -148,15 +148,25 @@ impl Group {
     pub(super) fn run(self, shared: &Shared) -> Result {
         let (client, format) = (&client::connect(shared)?, shared.output);
         let details = |status: GroupStatus| {
-            show(format, &json!(status), &[&FIELDS[..1], SETTINGS, &FIELDS[1..], &["skipped"]].concat())
+            show(format, status, &[&FIELDS[..1], SETTINGS, &FIELDS[1..], &["skipped"]].concat())
         };
-        let accepted = |accepted| show_accepted(format, &accepted);
+        let accepted = |report: Accepted| {
+            let row = json!({"accepted": report.accepted, "ignored_sequences": report.ignored});
+            let fields = ["accepted", "ignored_sequences"];
+            show(format, if format.is_data() { json!(report) } else { row }, &fields)?;
+            if report.accepted > 0 {
+                return Ok(());
+            }
+            let text =
+                "the group has ignored every event: it is finished already, or no longer has this lease";
+            Err(CommandError::failed(text))
+        };
         match self {
             Self::Create { names, ack_wait, attempts, start, after, max_pending } => {
                 let settings = build!(GroupSettings { ack_wait, attempts, start, after, max_pending });
                 details(names.on(client).create(&settings)?)
             }
-            Self::List { pipeline } => show(format, &json!(client.pipeline(pipeline).groups()?), FIELDS),
+            Self::List { pipeline } => show(format, client.pipeline(pipeline).groups()?, FIELDS),
             Self::Get(names) => details(names.on(client).status()?),
             Self::Pull { names, max, wait } => {
                 pull(&names.on(client), max, wait.unwrap_or_default().0, format)
@@ -188,16 +198,6 @@ impl Group {
     }
 }
 
-fn show_accepted(format: Format, report: &Accepted) -> Result {
-    let row = json!({"accepted": report.accepted, "ignored_sequences": report.ignored});
-    show(format, &if format.is_data() { json!(report) } else { row }, &["accepted", "ignored_sequences"])?;
-    if report.accepted > 0 {
-        return Ok(());
-    }
-    let text = "the group has ignored every event: it is finished already, or no longer has this lease";
-    Err(CommandError::failed(text))
-}
-
 fn pull(group: &disruptor_client::Group, max: usize, wait: Duration, format: Format) -> Result {
     let pulled = group.pull::<Box<RawValue>>(max, wait)?;
     if format.is_data() {
@@ -212,5 +212,5 @@ fn pull(group: &disruptor_client::Group, max: usize, wait: Duration, format: For
             "key": event.key, "data": event.data.get(),
         })
     });
-    show(format, &rows.collect(), &["sequence", "attempt", "lease", "key", "data"])
+    show(format, Vec::from_iter(rows), &["sequence", "attempt", "lease", "key", "data"])
 }

@@ -66,12 +66,12 @@ impl History {
             (json!(history), rows("pipeline", &history.start, history.step, &all))
         };
         if format.is_data() {
-            return show(format, &data, &[]);
+            return show(format, data, &[]);
         }
         if rows.is_empty() {
             anstream::eprintln!("no history yet: the server records a point every 10 s");
         }
-        show(format, &rows.into(), FIELDS)
+        show(format, rows, FIELDS)
     }
 }
 

@@ -45,7 +45,7 @@ impl Journal {
             Ok(false) => Err(CommandError::failed("part of the journal is unreadable")
                 .help("`disruptor journal truncate DIRECTORY` moves the damaged tail to a separate file")),
             Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(error.into()),
-            Err(error) => Err(CommandError::failed(error.to_string())),
+            Err(error) => Err(CommandError::failed(error)),
         }
     }
 }

@@ -111,6 +111,11 @@ impl Sampler {
 }
 
 impl Pipeline {
+    /// Returns the pipeline's own line, and then the line of each stage with the stage's name.
+    pub(crate) fn lines(&self) -> impl Iterator<Item = (Option<&String>, &Line)> {
+        std::iter::once((None, &self.line)).chain(self.stages.iter().map(|it| (Some(&it.name), it)))
+    }
+
     fn new(status: &PipelineStatus, last: Option<&PipelineStatus>, seconds: f64) -> Self {
         let rate =
             |now: u64, then: Option<u64>| then.map_or(0.0, |then| now.saturating_sub(then) as f64 / seconds);
@@ -180,12 +185,10 @@ impl Metrics {
     /// Returns a row for each stage, and one for each pipeline.
     pub(crate) fn to_json(&self) -> Value {
         let mut rows = vec![];
-        for Pipeline { line, stages, .. } in &self.pipelines {
-            for (stage, shown) in
-                std::iter::once((None, line)).chain(stages.iter().map(|it| (Some(&it.name), it)))
-            {
+        for pipeline in &self.pipelines {
+            for (stage, shown) in pipeline.lines() {
                 rows.push(json!({
-                    "pipeline": line.name,
+                    "pipeline": pipeline.line.name,
                     "stage": stage,
                     "state": shown.state,
                     "events_per_second": shown.rate.round(),

@@ -27,10 +27,12 @@ mod shell;
 mod test;
 mod top;
 
+use std::io::Read;
+
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::arguments::Shared;
-use crate::failure::Result;
+use crate::failure::{CommandError, Result};
 use crate::{badbatch, examples};
 
 /// Durable, ordered event streams that you can curl
@@ -157,4 +159,11 @@ pub(crate) fn run(arguments: Arguments) -> Result {
         Command::Completions(command) => command.run(),
         Command::Man(command) => command.run(),
     }
+}
+
+fn read_stdin() -> Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    let read = std::io::stdin().read_to_end(&mut bytes);
+    read.map_err(|error| CommandError::usage(format!("cannot read the standard input: {error}")))?;
+    Ok(bytes)
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use super::metrics::{Metrics, Sampler};
+use super::metrics::{Metrics, Sampler, ShownAlert};
 use super::overview::Limits;
 use crate::arguments::Shared;
 use crate::client::{self, Client};
@@ -94,7 +94,8 @@ impl Monitor {
         client::connect(shared)?.version()?;
         // A monitor keeps running while the server restarts.
         let client = client::connect_with_retries(shared, Duration::MAX)?;
-        let (mut sampler, mut printer) = (Sampler::default(), Printer::new(shared.output));
+        let mut sampler = Sampler::default();
+        let mut printer = Printer { format: shared.output, has_begun: false };
         let mut requests = [0.0; 2];
         let first = sampler.add(self.limits.ask(&client)?);
         if let What::Pipeline { name } = &self.what
@@ -122,9 +123,7 @@ impl Monitor {
                 What::Pipeline { name } => {
                     let pipeline = metrics.pipelines.iter().find(|it| it.line.name == *name);
                     let missing = || CommandError::new(Code::Missing, format!("`{name}` was deleted"));
-                    let pipeline = pipeline.ok_or_else(missing)?;
-                    let itself = std::iter::once((None, &pipeline.line));
-                    for (stage, line) in itself.chain(pipeline.stages.iter().map(|it| (Some(&it.name), it))) {
+                    for (stage, line) in pipeline.ok_or_else(missing)?.lines() {
                         let row = json!({
                             "stage": stage, "events_per_second": line.rate, "backlog": line.backlog,
                             "latency": line.latency, "failed": line.failed,
@@ -195,14 +194,14 @@ fn system(metrics: &Metrics, [requests, errors]: [f64; 2]) -> Value {
 }
 
 /// Returns the alerts by subject: `orders` or `orders/notify`.
-fn alerts_by_subject(metrics: &Metrics) -> BTreeMap<String, (String, String)> {
+fn alerts_by_subject(metrics: &Metrics) -> BTreeMap<String, ShownAlert> {
     let mut alerts = BTreeMap::new();
     for pipeline in &metrics.pipelines {
         let name = &pipeline.line.name;
-        let stages = pipeline.stages.iter().map(|stage| (format!("{name}/{}", stage.name), stage));
-        for (subject, line) in std::iter::once((name.clone(), &pipeline.line)).chain(stages) {
+        for (stage, line) in pipeline.lines() {
             if let Some(problem) = &line.problem {
-                alerts.insert(subject, (problem.kind.clone(), problem.text.clone()));
+                let subject = stage.map_or(name.clone(), |stage| format!("{name}/{stage}"));
+                alerts.insert(subject, problem.clone());
             }
         }
     }
@@ -210,12 +209,11 @@ fn alerts_by_subject(metrics: &Metrics) -> BTreeMap<String, (String, String)> {
 }
 
 /// Returns a row for each alert that was raised or cleared.
-fn changes(before: &mut BTreeMap<String, (String, String)>, metrics: &Metrics) -> Vec<Value> {
+fn changes(before: &mut BTreeMap<String, ShownAlert>, metrics: &Metrics) -> Vec<Value> {
     let now = alerts_by_subject(metrics);
-    let is_new = |subject: &String, kind: &str| before.get(subject).is_none_or(|(before, _)| before != kind);
     let mut rows = vec![];
-    for (subject, (kind, text)) in &now {
-        if is_new(subject, kind) {
+    for (subject, ShownAlert { kind, text, .. }) in &now {
+        if before.get(subject).is_none_or(|it| it.kind != *kind) {
             rows.push(json!({"state": kind, "subject": subject, "problem": text}));
         }
     }
@@ -233,10 +231,6 @@ struct Printer {
 }
 
 impl Printer {
-    fn new(format: Format) -> Self {
-        Self { format, has_begun: false }
-    }
-
     fn print(&mut self, columns: Columns, mut row: Value) -> Result {
         let mut out = io::stdout().lock();
         row["time"] = humantime::format_rfc3339_seconds(SystemTime::now()).to_string().into();

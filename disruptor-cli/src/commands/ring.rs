@@ -51,9 +51,9 @@ impl Ring {
             Command::Ls => {
                 let (rings, taps) = self.names()?;
                 let rings = rings.iter().map(|name| self.row(name));
-                let rows: Vec<_> = rings.chain(taps.iter().map(|name| self.tap_row(name))).collect();
+                let rows: Value = rings.chain(taps.iter().map(|name| self.tap_row(name))).collect();
                 let fields = ["name", "kind", "state", "published", "backlog", "processes", "problem"];
-                show(shared.output, &Value::Array(rows), &fields)
+                show(shared.output, rows, &fields)
             }
             Command::Inspect { name } => self.inspect(name, shared.output),
             Command::Clean { names, yes } => {
@@ -137,8 +137,12 @@ impl Ring {
             ring => Some(ring.map_err(failure)?),
         };
         let snapshot = ring.as_ref().map(Opened::snapshot);
-        let mut rows = ring.as_ref().zip(snapshot.as_ref()).map(|(ring, snapshot)| parts(ring, snapshot));
-        rows.get_or_insert_default().extend(tap);
+        let mut rows = ring
+            .as_ref()
+            .zip(snapshot.as_ref())
+            .map(|(ring, snapshot)| parts(ring, snapshot))
+            .unwrap_or_default();
+        rows.extend(tap);
         let failure =
             snapshot.as_ref().and_then(|snapshot| snapshot.failure.as_ref()).map(ToString::to_string);
         if format.is_data() {
@@ -151,10 +155,10 @@ impl Ring {
                 "declaration": ring.as_ref().map(|ring| ring.declaration().lines().collect::<Vec<_>>()),
                 "parts": rows,
             });
-            return show(format, &whole, &[]);
+            return show(format, whole, &[]);
         }
         let fields = ["part", "process", "status", "cursor", "backlog", "events", "faults", "ended"];
-        show(format, &json!(rows), &fields)?;
+        show(format, rows, &fields)?;
         if let Some(snapshot) = &snapshot {
             let Snapshot { state, ring, dropped, .. } = snapshot;
             anstream::println!("\n{name}: {state}, {ring} slots, {} dropped", count(*dropped, "event"));
@@ -204,8 +208,9 @@ fn parts(ring: &Opened, snapshot: &Snapshot) -> Vec<Value> {
         let label = owner.stage.as_deref().unwrap_or_default();
         let mut row = process(owner, label);
         // Each worker of a sharded stage gets a row, with the metrics of the whole stage.
-        let stage = snapshot.stages.iter().find(|stage| label.split('[').next() == Some(&stage.stage));
-        if let Some(stage) = stage {
+        if let Some(stage) =
+            snapshot.stages.iter().find(|stage| label.split('[').next() == Some(&stage.stage))
+        {
             row["cursor"] = json!(stage.cursor);
             row["backlog"] = json!(stage.backlog);
             row["events"] = json!(stage.counters.events);

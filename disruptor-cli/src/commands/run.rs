@@ -138,15 +138,17 @@ impl Printer {
             _ => None,
         };
         let start = Start::At(pipeline.begin());
-        let reader = stage.map(|stage| pipeline.reader(Some(stage), start)).transpose();
-        let reader = reader.map_err(|error| CommandError::failed(error.to_string()))?;
+        let reader = stage
+            .map(|stage| pipeline.reader(Some(stage), start))
+            .transpose()
+            .map_err(CommandError::failed)?;
         Ok(Self { reader, out: BufWriter::new(io::stdout().lock()), is_terminal: io::stdout().is_terminal() })
     }
 
     /// Prints the events that have arrived.
     fn print(&mut self) -> Result {
         let Some(reader) = &mut self.reader else { return Ok(()) };
-        while let Some(event) = reader.try_next().map_err(|error| CommandError::failed(error.to_string()))? {
+        while let Some(event) = reader.try_next().map_err(CommandError::failed)? {
             if self.is_terminal {
                 writeln!(self.out, "{}", plain(&String::from_utf8_lossy(event.payload())))?;
             } else {
@@ -160,7 +162,6 @@ impl Printer {
 
 /// Prints the dead letters with their reasons, and returns their number.
 fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64> {
-    let failed = |error: &dyn std::fmt::Display| CommandError::failed(error.to_string());
     let mut found = 0;
     for pipeline in pipelines {
         let count_of_run: u64 = pipeline.report().stages.iter().map(|stage| stage.failed).sum();
@@ -168,7 +169,7 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64> {
             continue;
         }
         found += count_of_run;
-        let letters = pipeline.stream().dead_letters().map_err(|error| failed(&error))?;
+        let letters = pipeline.stream().dead_letters().map_err(CommandError::failed)?;
         // Show only this run's dead letters. With `--data`, the directory may also hold dead letters from
         // earlier runs.
         let first = letters.len() as i64 - count_of_run as i64;
@@ -181,7 +182,7 @@ fn report_dead(pipelines: &[Pipeline], is_temporary: bool) -> Result<u64> {
             }
             shown += 1;
         });
-        read.map_err(|error| failed(&error))?;
+        read.map_err(CommandError::failed)?;
         if shown > MAX_SHOWN_DEAD_LETTERS {
             let rest = count(shown - MAX_SHOWN_DEAD_LETTERS, "more event");
             let hint = if is_temporary { ": run it again with `--data DIR` to keep them" } else { "" };

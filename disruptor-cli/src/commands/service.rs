@@ -1,6 +1,6 @@
 //! `disruptor service`
 
-use std::io::{self, Read};
+use std::io;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use crate::arguments::Shared;
 use crate::client::{self, Client};
 use crate::failure::{CommandError, Result};
-use crate::output::{confirm, duration, plain, show, write_data};
+use crate::output::{Format, confirm, duration, plain, show, write_data};
 
 /// How long `snapshot` waits for a service that has no leader.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -146,10 +146,7 @@ impl Request {
         if let Some(data) = self.data.as_ref().filter(|data| *data != "-") {
             return Ok(data.clone().into_bytes());
         }
-        let mut body = Vec::new();
-        let read = io::stdin().lock().read_to_end(&mut body);
-        read.map_err(|error| CommandError::usage(format!("cannot read the standard input: {error}")))?;
-        Ok(body)
+        super::read_stdin()
     }
 
     fn to<'a>(&self, service: &'a disruptor_client::Service) -> ServiceRequest<'a> {
@@ -160,6 +157,7 @@ impl Request {
 impl Service {
     /// Shows a row for each partition. One that fails doesn't keep the command from the others.
     fn run_on_partitions(&self, client: &Client, shared: &Shared, partitions: &[String]) -> Result {
+        let format = shared.output;
         let mut rows = Vec::new();
         let mut failure = None;
         let mut needless_restarts = 0;
@@ -179,7 +177,7 @@ impl Service {
             };
             match status {
                 Ok(status) => {
-                    rows.push(row(shared, name, &status));
+                    rows.push(row(format, name, &status));
                     if let Some(it) = status.failure.filter(|_| status.phase == ServicePhase::Failed) {
                         let failed = CommandError::failed(format!("`{name}`: {}", plain(&it.reason)));
                         failure.get_or_insert(failed.help(plain(&it.help)));
@@ -191,7 +189,7 @@ impl Service {
                 }
             }
         }
-        show(shared.output, &json!(rows), FIELDS)?;
+        show(format, rows, FIELDS)?;
         if needless_restarts == partitions.len() {
             return Err(CommandError::usage("no partition has failed, so none needs a restart"));
         }
@@ -200,8 +198,9 @@ impl Service {
 
     pub(crate) fn run(self, shared: &Shared) -> Result {
         let client = client::connect(shared)?;
+        let format = shared.output;
         // The reply stays raw JSON, so that large numbers keep all their digits.
-        let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), shared.output, &reply);
+        let print = |reply: Reply<Box<RawValue>>| write_data(&mut io::stdout().lock(), format, &reply);
         if let Self::Status { name }
         | Self::Restart { name }
         | Self::Snapshot { name }
@@ -213,7 +212,7 @@ impl Service {
                 return self.run_on_partitions(&client, shared, &partitions);
             }
         }
-        let shows_builds = matches!(self, Self::Status { .. }) && !shared.output.is_data();
+        let shows_builds = matches!(self, Self::Status { .. }) && !format.is_data();
         let (status, name) = match self {
             Self::Call { request, id, binary } => {
                 let (id, body) = (id.unwrap_or_else(client::new_id), request.body()?);
@@ -236,9 +235,10 @@ impl Service {
             }
             Self::List => {
                 let pipelines = client.pipelines()?;
-                let rows =
-                    pipelines.iter().filter_map(|it| Some(row(shared, &it.name, it.service.as_ref()?)));
-                let rows: Vec<_> = rows.collect();
+                let rows: Vec<_> = pipelines
+                    .iter()
+                    .filter_map(|it| Some(row(format, &it.name, it.service.as_ref()?)))
+                    .collect();
                 // Without its servers, nothing tells whether such a pipeline is a service's log.
                 for it in pipelines.iter().filter(|it| it.service.is_none()) {
                     if let Some(problem) = &it.problem {
@@ -254,7 +254,7 @@ impl Service {
                         "this server has no services: a program adds one with `Builder::service`"
                     );
                 }
-                return show(shared.output, &json!(rows), FIELDS);
+                return show(format, rows, FIELDS);
             }
             Self::Status { name } => (client.service(&name).status()?, name),
             Self::Skip(Decision { name, sequence, yes }) => {
@@ -276,28 +276,28 @@ impl Service {
                 (client.service(&name).resume_channel(target)?, name)
             }
         };
-        show(shared.output, &row(shared, &name, &status), FIELDS)?;
+        show(format, row(format, &name, &status), FIELDS)?;
         if shows_builds {
             println!();
-            show(shared.output, &build_rows(&status), &["server", "build", "build_version", "note"])?;
+            show(format, build_rows(&status), &["server", "build", "build_version", "note"])?;
         }
-        if let Some(it) = status.snapshot.as_ref().filter(|_| !shared.output.is_data()) {
+        if let Some(it) = status.snapshot.as_ref().filter(|_| !format.is_data()) {
             println!();
             let pause = duration(it.pause);
             let row = json!({"snapshot_at": it.sequence, "bytes": it.bytes, "time": it.time, "pause": pause});
-            show(shared.output, &row, &["snapshot_at", "bytes", "time", "pause"])?;
+            show(format, row, &["snapshot_at", "bytes", "time", "pause"])?;
         }
-        if !status.effects.is_empty() && !shared.output.is_data() {
+        if !status.effects.is_empty() && !format.is_data() {
             println!();
             let rows = status.effects.iter().map(|it| {
                 let stalled = (it.stalled > 0.0).then(|| duration(it.stalled));
                 json!({"effect": it.stage, "next": it.next, "stalled": stalled})
             });
-            show(shared.output, &rows.collect(), &["effect", "next", "stalled"])?;
+            show(format, Vec::from_iter(rows), &["effect", "next", "stalled"])?;
         }
-        if !status.channels.is_empty() && !shared.output.is_data() {
+        if !status.channels.is_empty() && !format.is_data() {
             println!();
-            show(shared.output, &json!(status.channels), &["target", "state", "sent", "backlog", "problem"])?;
+            show(format, &status.channels, &["target", "state", "sent", "backlog", "problem"])?;
         }
         for it in &status.warnings {
             let stage = it.stage.as_ref().map(|stage| format!("stage `{stage}`: ")).unwrap_or_default();
@@ -341,10 +341,10 @@ fn build_rows(status: &ServiceStatus) -> serde_json::Value {
 }
 
 /// Returns a service's status with its name. A table also shows the progress of a recovery in per cent.
-fn row(shared: &Shared, name: &str, status: &ServiceStatus) -> serde_json::Value {
+fn row(format: Format, name: &str, status: &ServiceStatus) -> serde_json::Value {
     let mut row = json!(status);
     row["name"] = name.into();
-    if let Some(recovery) = status.recovery.filter(|_| !shared.output.is_data()) {
+    if let Some(recovery) = status.recovery.filter(|_| !format.is_data()) {
         row["recovered"] = format!("{:.0} %", (recovery.progress * 100.0).floor()).into();
     }
     row

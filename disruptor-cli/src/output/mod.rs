@@ -33,9 +33,8 @@ impl Format {
 
 /// Writes a value as a line of JSON or a YAML document.
 pub(crate) fn write_data(out: &mut impl Write, format: Format, value: &impl Serialize) -> Result {
-    let failed = |error: &dyn std::fmt::Display| {
-        CommandError::new(crate::failure::Code::Failed, format!("cannot write the result: {error}"))
-    };
+    let failed =
+        |error: &dyn std::fmt::Display| CommandError::failed(format!("cannot write the result: {error}"));
     let json = to_raw_value(value).map_err(|error| failed(&error))?;
     if format == Format::Yaml {
         out.write_all(yaml::from_json(&json).map_err(|error| failed(&error))?.as_bytes())?;
@@ -87,7 +86,8 @@ impl<W: Write> Write for YamlList<W> {
 }
 
 /// Prints an object, or an array of objects, with these fields as columns.
-pub(crate) fn show(format: Format, value: &Value, fields: &[&str]) -> Result {
+pub(crate) fn show(format: Format, value: impl Serialize, fields: &[&str]) -> Result {
+    let value = &serde_json::json!(value);
     let mut out = io::stdout().lock();
     if format.is_data() {
         return write_data(&mut out, format, value);
@@ -193,7 +193,7 @@ pub(crate) fn confirm(question: &str, yes: bool) -> Result {
     if ["y", "yes"].contains(&answer.trim().to_lowercase().as_str()) {
         return Ok(());
     }
-    Err(CommandError::new(crate::failure::Code::Failed, "nothing was changed"))
+    Err(CommandError::failed("nothing was changed"))
 }
 
 #[cfg(test)]

@@ -99,7 +99,7 @@ impl Cluster {
                 let rows = all
                     .iter()
                     .flat_map(|it| it.copies.iter().map(|replica| Lag { pipeline: &it.name, replica }));
-                show_with_lag(shared.output, json!(rows.collect::<Vec<_>>()), LAG)?;
+                show_with_lag(shared.output, json!(Vec::from_iter(rows)), LAG)?;
             }
             Self::Promote { pipeline } => {
                 let node = client()?.pipeline(&pipeline).promote()?.node;
@@ -122,9 +122,7 @@ impl Cluster {
             Self::Rebalance(rebalance) => rebalance.run(shared)?,
             Self::Recover(recover) => recover.run(shared)?,
             Self::Demo(demo) => demo.run()?,
-            Self::Join { seed } => {
-                show(shared.output, &json!(client()?.join_cluster(&seed)?.members), MEMBERS)?
-            }
+            Self::Join { seed } => show(shared.output, client()?.join_cluster(&seed)?.members, MEMBERS)?,
             Self::Remove { node } => {
                 client()?.remove_cluster_member(&node)?;
                 anstream::eprintln!("`{node}` no longer counts as a server of the cluster");
@@ -148,7 +146,7 @@ fn show_with_lag(format: Format, mut rows: Value, fields: &[&str]) -> Result {
             row["lag"] = json!("?");
         }
     }
-    show(format, &rows, fields)
+    show(format, rows, fields)
 }
 
 /// A row of `cluster lag`.

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use disruptor_client::api::{Move, MoveKind};
-use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
@@ -36,7 +35,7 @@ impl Rebalance {
         let client = client::connect(shared)?;
         let mut moves = client.rebalance_plan(&self.without)?;
         if !moves.is_empty() || shared.output.is_data() {
-            show(shared.output, &json!(moves), &["pipeline", "kind", "from", "to"])?;
+            show(shared.output, &moves, &["pipeline", "kind", "from", "to"])?;
         }
         if self.dry_run && !moves.is_empty() {
             return Ok(());

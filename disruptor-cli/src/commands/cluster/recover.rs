@@ -2,7 +2,6 @@
 
 use clap::Args;
 use disruptor_client::api::RecoveryPlan;
-use serde_json::json;
 
 use crate::arguments::Shared;
 use crate::client;
@@ -47,7 +46,7 @@ impl Recover {
             }
             recovery
         };
-        show(shared.output, &json!(recovery.pipelines), &["name", "node", "next"])
+        show(shared.output, recovery.pipelines, &["name", "node", "next"])
     }
 }
 

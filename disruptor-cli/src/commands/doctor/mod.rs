@@ -6,7 +6,7 @@ mod machine;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::arguments::Shared;
 use crate::failure::Result;
@@ -24,12 +24,12 @@ pub(crate) struct Doctor {
 }
 
 /// The result of one check.
-#[derive(Debug, PartialEq)]
+#[derive(Serialize)]
 pub(crate) struct Finding {
     part: &'static str,
     found: String,
     /// What to do, if anything.
-    advice: Option<String>,
+    advice: Option<&'static str>,
 }
 
 impl Finding {
@@ -38,15 +38,15 @@ impl Finding {
     }
 
     /// Adds advice if a condition holds.
-    fn advise(self, holds: bool, advice: impl Into<String>) -> Self {
-        Self { advice: holds.then(|| advice.into()), ..self }
+    fn advise(self, holds: bool, advice: &'static str) -> Self {
+        Self { advice: holds.then_some(advice), ..self }
     }
 }
 
 impl Doctor {
     pub(crate) fn run(self, shared: &Shared) -> Result {
         let findings = inspect(&self.data)?;
-        show(shared.output, &report(&findings), &["part", "found", "advice"])?;
+        show(shared.output, &findings, &["part", "found", "advice"])?;
         if findings.iter().all(|finding| finding.advice.is_none()) {
             anstream::eprintln!("no sources of latency found");
         }
@@ -59,11 +59,4 @@ pub(crate) fn inspect(data: &Path) -> Result<Vec<Finding>> {
     let mut findings = machine::inspect(Path::new("/"));
     findings.extend(disk::inspect(data)?);
     Ok(findings)
-}
-
-/// Returns a row for each finding.
-pub(crate) fn report(findings: &[Finding]) -> Value {
-    let row =
-        |Finding { part, found, advice }: &Finding| json!({"part": part, "found": found, "advice": advice});
-    findings.iter().map(row).collect()
 }

@@ -1,7 +1,7 @@
 //! `disruptor event dead`, `retry`, `resend` and `dismiss`: dead letters.
 
 use clap::Args;
-use disruptor_client::api::Published;
+use disruptor_client::{DeadLetters, Published};
 use disruptor_engine::GROUP_STAGE_PREFIX;
 use serde_json::json;
 use serde_json::value::RawValue;
@@ -110,7 +110,7 @@ fn send_each(
         sent.push(row);
     }
     if !sent.is_empty() || refusal.is_none() {
-        show(format, &sent.into(), &["number", "sequence", "duplicate"])?;
+        show(format, sent, &["number", "sequence", "duplicate"])?;
     }
     refusal.map_or(Ok(()), |error| Err(error.into()))
 }
@@ -144,10 +144,7 @@ pub(crate) struct Resend {
 impl Dead {
     pub(super) fn run(self, client: &Client, format: Format) -> Result {
         let letters = client.pipeline(&self.pipeline).dead_letters().from(self.from.unwrap_or(0));
-        let letters = match self.stage {
-            Some(stage) => letters.stage(stage),
-            None => letters,
-        };
+        let letters = self.stage.into_iter().fold(letters, DeadLetters::stage);
         let letters = if self.done { letters.with_done() } else { letters };
         let (mut rows, mut out) = (vec![], std::io::stdout().lock());
         for letter in letters {
@@ -169,7 +166,7 @@ impl Dead {
         if rows.is_empty() {
             anstream::eprintln!("there are no dead letters");
         }
-        show(format, &rows.into(), &["number", "stage", "sequence", "reason", "data", "sent", "dismissed"])
+        show(format, rows, &["number", "stage", "sequence", "reason", "data", "sent", "dismissed"])
     }
 }
 
@@ -177,12 +174,8 @@ impl Resend {
     pub(super) fn run(self, client: &Client, format: Format) -> Result {
         let (pipeline, mut numbers) = (client.pipeline(&self.pipeline), self.numbers);
         if self.all {
-            let letters = pipeline.dead_letters();
-            let letters = match self.stage {
-                Some(stage) => letters.stage(stage),
-                None => letters,
-            };
-            numbers = letters.map(|letter| letter.map(|letter| letter.number)).collect::<Result<_, _>>()?;
+            let letters = self.stage.into_iter().fold(pipeline.dead_letters(), DeadLetters::stage);
+            numbers = letters.map(|letter| letter.map(|it| it.number)).collect::<Result<_, _>>()?;
         }
         let data = self.data.map(|data| serde_json::from_str::<Box<RawValue>>(&data));
         let data = data.transpose().map_err(|error| {

@@ -56,6 +56,6 @@ impl Generate {
             (sent, last) = (end, Value::from(published.sequence));
             thread::sleep(REQUEST_INTERVAL);
         }
-        show(format, &json!({"sequence": last, "events": sent}), &["sequence", "events"])
+        show(format, json!({"sequence": last, "events": sent}), &["sequence", "events"])
     }
 }

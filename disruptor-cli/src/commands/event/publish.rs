@@ -18,9 +18,6 @@ use crate::output::{Format, show};
 
 const FIELDS: &[&str] = &["sequence", "events", "duplicate", "outcome", "reason"];
 
-/// The maximum number of events in a request with an idempotency key.
-const MAX_REQUEST_EVENTS: usize = 10_000;
-
 /// Publish events
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
@@ -193,12 +190,12 @@ impl Publish {
             self.envelope.id.get_or_insert_with(client::new_id);
         }
         let retrying = client::connect_with_retries(shared, RETRY_TIMEOUT)?;
-        let limit = Duration::try_from_secs_f64(self.timeout);
-        let limit = limit.map_err(|_| CommandError::usage("`--timeout` can't be negative"))?;
+        let limit = Duration::try_from_secs_f64(self.timeout)
+            .map_err(|_| CommandError::usage("`--timeout` can't be negative"))?;
         let (mut published, mut stored) = (vec![], 0);
         for (number, data) in self.data.iter().enumerate() {
             let is_json = data.trim_start().starts_with(['{', '[', '"'])
-                || serde_json::from_str::<serde::de::IgnoredAny>(data).is_ok();
+                || serde_json::from_str::<IgnoredAny>(data).is_ok();
             let media = if is_json { "application/json" } else { "text/plain" };
             let publish = |client: &Client| {
                 let pipeline = client.pipeline(&self.pipeline);
@@ -217,11 +214,7 @@ impl Publish {
             stored += one.events;
             published.push(to_json(&one));
         }
-        show(
-            shared.output,
-            &if published.len() == 1 { published.remove(0) } else { published.into() },
-            FIELDS,
-        )
+        show(shared.output, if published.len() == 1 { published.remove(0) } else { published.into() }, FIELDS)
     }
 
     /// Publishes the events of a file or of the standard input.
@@ -236,7 +229,8 @@ impl Publish {
                 !self.envelope.attribute.is_empty() && serde_json::from_slice::<IgnoredAny>(&whole).is_ok();
             let media = if is_json { "application/json" } else { "application/octet-stream" };
             let failed = |error| CommandError::of_change(error, 0, self.envelope.id.as_deref());
-            return print(shared.output, &message.publish_bytes(media, &whole).map_err(failed)?);
+            let published = message.publish_bytes(media, &whole).map_err(failed)?;
+            return show(shared.output, to_json(&published), FIELDS);
         }
         self.publish_lines(
             shared.output,
@@ -256,9 +250,9 @@ impl Publish {
             let lines = if self.envelope.has_condition() {
                 take_whole(&mut source)
             } else if id.is_some() {
-                source.take_all(MAX_REQUEST_EVENTS)
+                source.take_all()
             } else {
-                source.take(MAX_REQUEST_EVENTS)
+                source.take()
             };
             let lines = lines.map_err(|mut failure| {
                 failure.stored += total;
@@ -271,9 +265,9 @@ impl Publish {
             if id.is_some() {
                 message = message.part(requests, source.has_ended());
             }
-            let published = message.publish_lines(&lines);
-            let published =
-                published.map_err(|error| CommandError::of_change(error, total, id.as_deref()))?;
+            let published = message
+                .publish_lines(&lines)
+                .map_err(|error| CommandError::of_change(error, total, id.as_deref()))?;
             total += published.events;
             last = (Some(published.sequence), published.etag);
             is_duplicate &= published.duplicate;
@@ -290,7 +284,7 @@ impl Publish {
         if is_duplicate && total > 0 {
             result["duplicate"] = true.into();
         }
-        show(format, &result, FIELDS)
+        show(format, result, FIELDS)
     }
 }
 
@@ -298,16 +292,12 @@ impl Publish {
 fn take_whole(source: &mut Source) -> Result<Vec<u8>> {
     let mut whole = Vec::new();
     loop {
-        let lines = source.take_all(MAX_REQUEST_EVENTS)?;
+        let lines = source.take_all()?;
         if lines.is_empty() {
             return Ok(whole);
         }
         whole.extend_from_slice(&lines);
     }
-}
-
-fn print(format: Format, published: &Published) -> Result {
-    show(format, &to_json(published), FIELDS)
 }
 
 fn to_json(published: &Published) -> Value {

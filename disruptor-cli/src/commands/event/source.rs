@@ -9,11 +9,13 @@ use std::thread;
 use clap::{Args, ValueEnum};
 use disruptor_decode::{ColumnType, CsvOptions, Decoder, ErrorKind, Events, Format, Options, Syntax};
 
-use crate::failure::CommandError;
+use crate::failure::{CommandError, Result};
 
 /// [`Source::take`] adds no more events to a request once the request has reached this size.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 
+/// The maximum number of events in a request with an idempotency key.
+const MAX_REQUEST_EVENTS: usize = 10_000;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// How to split a file into events.
@@ -68,9 +70,9 @@ impl Decoding {
 
 /// Decodes on a separate thread, so that more events can be read while a request is in flight.
 pub(super) struct Source {
-    batches: Receiver<Result<Events, CommandError>>,
+    batches: Receiver<Result<Events>>,
     /// Events that were decoded but not taken yet, or the error that ended the input.
-    ready: Option<Result<Events, CommandError>>,
+    ready: Option<Result<Events>>,
 }
 
 impl Source {
@@ -79,7 +81,7 @@ impl Source {
         input: impl Read + Send + 'static,
         file: Option<&Path>,
         decoding: &Decoding,
-    ) -> Result<Self, CommandError> {
+    ) -> Result<Self> {
         let options = decoding.options(file).map_err(CommandError::usage)?;
         let (sender, batches) = sync_channel(32);
         thread::spawn(move || {
@@ -88,15 +90,15 @@ impl Source {
         Ok(Self { batches, ready: None })
     }
 
-    /// Waits for at least one event, and returns up to `max_events`. The result is empty at the end of the
+    /// Waits for at least one event, and returns up to a full request. The result is empty at the end of the
     /// input.
-    pub(super) fn take(&mut self, max_events: usize) -> Result<Vec<u8>, CommandError> {
-        self.collect(max_events, false)
+    pub(super) fn take(&mut self) -> Result<Vec<u8>> {
+        self.collect(false)
     }
 
-    /// Returns exactly `max_events` events, or fewer if the input ends or has an error first.
-    pub(super) fn take_all(&mut self, max_events: usize) -> Result<Vec<u8>, CommandError> {
-        self.collect(max_events, true)
+    /// Returns the events of a full request, or fewer if the input ends or has an error first.
+    pub(super) fn take_all(&mut self) -> Result<Vec<u8>> {
+        self.collect(true)
     }
 
     /// Waits for the next item, and returns whether the input has ended. Returns `None` if the next item is
@@ -106,7 +108,8 @@ impl Source {
         self.ready.as_ref().map_or(Some(true), |next| next.is_ok().then_some(false))
     }
 
-    fn collect(&mut self, mut wanted: usize, waits: bool) -> Result<Vec<u8>, CommandError> {
+    fn collect(&mut self, waits: bool) -> Result<Vec<u8>> {
+        let mut wanted = MAX_REQUEST_EVENTS;
         let mut lines = Vec::new();
         while wanted > 0 && (waits || lines.len() < MAX_REQUEST_BYTES) {
             let must_wait = waits || lines.is_empty();
@@ -136,11 +139,7 @@ impl Source {
 
 /// Sends line-based events as they arrive. CSV, a JSON file and an array are buffered until their end, so
 /// that nothing of them is published if they contain an error.
-fn decode(
-    input: impl Read + Send,
-    options: Options,
-    sender: &SyncSender<Result<Events, CommandError>>,
-) -> Result<(), CommandError> {
+fn decode(input: impl Read + Send, options: Options, sender: &SyncSender<Result<Events>>) -> Result {
     let mut input = disruptor_decode::decompress(input).map_err(unreadable)?.reader;
     let (format, mut decoder) = (options.format, Decoder::new(options));
     let (mut chunk, mut held, mut has_events) = (vec![0; CHUNK_BYTES], VecDeque::new(), false);

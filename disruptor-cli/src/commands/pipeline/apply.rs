@@ -56,13 +56,6 @@ struct Config {
     pipelines: Vec<Definition>,
 }
 
-/// A setting that differs.
-struct Difference {
-    setting: String,
-    server: Value,
-    file: Value,
-}
-
 /// Returns the definitions of a file, each with its JSON pointer.
 fn read(file: &Path) -> Result<(Document, Vec<(Definition, String)>)> {
     let mut document = read_document(file)?;
@@ -102,23 +95,24 @@ fn settings(definition: &Value) -> BTreeMap<String, Value> {
     all
 }
 
-fn differences(server: &Value, file: &Definition) -> Vec<Difference> {
+/// Returns a row for each setting that differs.
+fn differences(server: &Value, file: &Definition) -> Vec<Value> {
+    let pipeline = &file.name;
     // Normalizes the server's definition, so that omitted defaults don't show up as differences.
     let server = serde_json::from_value::<Definition>(server.clone()).map_or(server.clone(), |it| json!(it));
     let (server, file) = (settings(&server), settings(&json!(file)));
     let names: std::collections::BTreeSet<_> = server.keys().chain(file.keys()).collect();
-    let of = |all: &BTreeMap<String, Value>, name: &String| all.get(name).cloned().unwrap_or_default();
     names
         .into_iter()
         .filter(|name| server.get(*name) != file.get(*name))
         // A pipeline keeps its consistency if the file has none.
         .filter(|name| *name != "consistency" || file.contains_key(*name))
-        .map(|name| Difference { setting: name.clone(), server: of(&server, name), file: of(&file, name) })
+        .map(|name| {
+            json!({
+                "pipeline": pipeline, "setting": name, "server": server.get(name), "file": file.get(name),
+            })
+        })
         .collect()
-}
-
-fn has_secrets(definition: &Definition) -> bool {
-    with_secrets(definition).is_ok_and(|revealed| revealed != json!(definition))
 }
 
 /// Returns the definition that a pipeline has on the server, if it exists.
@@ -136,24 +130,20 @@ impl Diff {
         let (mut rows, mut has_unknowns) = (vec![], false);
         for (definition, _) in &wanted {
             let name = &definition.name;
-            let server = present(client, name)?;
-            let differences = differences(&server.clone().unwrap_or_else(|| json!({})), definition);
-            if server.is_none() {
+            let Some(server) = present(client, name)? else {
                 rows.push(json!({"pipeline": name, "setting": "", "server": "missing", "file": "new"}));
                 continue;
-            }
-            if has_secrets(definition) {
+            };
+            if with_secrets(definition).is_ok_and(|revealed| revealed != json!(definition)) {
                 anstream::eprintln!(
                     "the secrets of `{name}` can't be compared, because the server hides them"
                 );
                 has_unknowns = true;
             }
-            for Difference { setting, server, file } in differences {
-                rows.push(json!({"pipeline": name, "setting": setting, "server": server, "file": file}));
-            }
+            rows.extend(differences(&server, definition));
         }
         let is_same = rows.is_empty();
-        show(format, &rows.into(), &["pipeline", "setting", "server", "file"])?;
+        show(format, rows, &["pipeline", "setting", "server", "file"])?;
         if is_same {
             anstream::eprintln!(
                 "the server matches the file{}",
@@ -206,8 +196,7 @@ impl Apply {
                         }
                         result => result,
                     };
-                    let details = details.map_err(failed)?;
-                    if details.changed == Some(true) { "changed" } else { "unchanged" }
+                    if details.map_err(failed)?.changed == Some(true) { "changed" } else { "unchanged" }
                 }
             };
             rows.push(json!({"pipeline": name, "result": result}));
@@ -220,6 +209,6 @@ impl Apply {
                 }
             }
         }
-        show(format, &rows.into(), &["pipeline", "result"])
+        show(format, rows, &["pipeline", "result"])
     }
 }

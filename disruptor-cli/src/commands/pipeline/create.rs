@@ -1,6 +1,5 @@
 //! `disruptor pipeline create`
 
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -60,9 +59,7 @@ impl Create {
         }
         let Settings { size, producers, wait_strategy, retention, max_event, consistency } = self.settings;
         let mut definition = Definition::new(self.name.unwrap_or_default());
-        if let Some(size) = size {
-            definition = definition.size(size);
-        }
+        definition = size.into_iter().fold(definition, Definition::size);
         // BadBatch spells these values in any case, and with hyphens.
         let [producers, wait_strategy] =
             [producers, wait_strategy].map(|text| text.map(|text| text.to_lowercase().replace('-', "_")));
@@ -75,9 +72,7 @@ impl Create {
             (consistency, Definition::consistency),
         ];
         for (text, set) in texts {
-            if let Some(text) = text {
-                definition = set(definition, text);
-            }
+            definition = text.into_iter().fold(definition, set);
         }
         client.create(&definition).map_err(|error| CommandError::from(error).without_lines())
     }
@@ -88,8 +83,5 @@ pub(super) fn read_document(file: &Path) -> Result<Document> {
     if file.as_os_str() != "-" {
         return Ok(Document::open(file)?);
     }
-    let mut text = Vec::new();
-    let read = std::io::stdin().read_to_end(&mut text);
-    read.map_err(|error| CommandError::usage(format!("cannot read the standard input: {error}")))?;
-    Ok(Document::parse("", &text)?)
+    Ok(Document::parse("", &crate::commands::read_stdin()?)?)
 }

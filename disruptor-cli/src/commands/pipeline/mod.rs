@@ -6,9 +6,7 @@ mod create;
 use std::io::Write;
 
 use clap::{Subcommand, ValueEnum};
-use disruptor_client::api::HealthStatus;
-use disruptor_client::api::StageCounts;
-use disruptor_client::api::TimeSpan;
+use disruptor_client::api::{HealthStatus, StageCounts, TimeSpan};
 use serde::Serialize;
 use serde_json::json;
 
@@ -115,43 +113,44 @@ pub(crate) enum GraphFormat {
 impl Pipeline {
     pub(crate) fn run(self, shared: &Shared) -> Result {
         let client = client::connect(shared)?;
+        let format = shared.output;
         match self {
-            Self::Create(create) => show(shared.output, &json!(create.send(&client)?.status), FIELDS),
+            Self::Create(create) => show(format, create.send(&client)?.status, FIELDS),
             Self::Ticket { name, ttl } => {
                 let ticket = client.pipeline(name).ticket(ttl.0)?;
-                if shared.output.is_data() {
-                    return show(shared.output, &json!(ticket), &[]);
+                if format.is_data() {
+                    return show(format, ticket, &[]);
                 }
                 Ok(writeln!(std::io::stdout().lock(), "{}", ticket.ticket)?)
             }
-            Self::Apply(apply) => apply.run(&client, shared.output),
-            Self::Diff(diff) => diff.run(&client, shared.output),
+            Self::Apply(apply) => apply.run(&client, format),
+            Self::Diff(diff) => diff.run(&client, format),
             Self::List => {
                 let all = client.pipelines()?;
                 if all.is_empty() {
                     anstream::eprintln!("no pipelines yet: create one with `disruptor pipeline create NAME`");
                 }
-                show(shared.output, &json!(all), FIELDS)
+                show(format, all, FIELDS)
             }
             Self::Get { name } => {
                 let found = client.pipeline(name).get()?;
-                if shared.output.is_data() {
-                    return show(shared.output, &json!(found), &[]);
+                if format.is_data() {
+                    return show(format, found, &[]);
                 }
-                show(shared.output, &json!(found.status), FIELDS)?;
+                show(format, &found.status, FIELDS)?;
                 if !found.status.stages.is_empty() {
                     println!();
-                    show(shared.output, &json!(found.status.stages), STAGES)?;
+                    show(format, &found.status.stages, STAGES)?;
                 }
                 let counted = found.status.stages.iter().filter(|it| it.counts != StageCounts::default());
                 let counts: Vec<_> = counted.map(|it| Counts { name: &it.name, counts: it.counts }).collect();
                 if !counts.is_empty() {
                     println!();
-                    show(shared.output, &json!(counts), COUNTS)?;
+                    show(format, counts, COUNTS)?;
                 }
                 if !found.status.inputs.is_empty() {
                     println!();
-                    show(shared.output, &json!(found.status.inputs), INPUTS)?;
+                    show(format, &found.status.inputs, INPUTS)?;
                 }
                 Ok(())
             }
@@ -169,7 +168,7 @@ impl Pipeline {
                 let problem = health.problems.get(&name);
                 let (healthy, status) = (health.healthy, health.status);
                 let row = json!({"name": name, "healthy": healthy, "status": status, "problem": problem});
-                show(shared.output, &row, &["name", "healthy", "status", "problem"])?;
+                show(format, row, &["name", "healthy", "status", "problem"])?;
                 if healthy && status != HealthStatus::Critical {
                     return Ok(());
                 }
@@ -179,8 +178,8 @@ impl Pipeline {
             Self::Metrics { name } => {
                 Ok(write!(std::io::stdout().lock(), "{}", client.pipeline(name).metrics()?)?)
             }
-            Self::Start { name } => show(shared.output, &json!(client.pipeline(name).start()?), FIELDS),
-            Self::Stop { name } => show(shared.output, &json!(client.pipeline(name).stop()?), FIELDS),
+            Self::Start { name } => show(format, client.pipeline(name).start()?, FIELDS),
+            Self::Stop { name } => show(format, client.pipeline(name).stop()?, FIELDS),
             Self::Delete { names, yes } => names.iter().try_for_each(|name| delete(&client, name, yes)),
         }
     }

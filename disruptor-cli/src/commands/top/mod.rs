@@ -65,7 +65,7 @@ impl Top {
         if self.once || shared.output.is_data() || !io::stdout().is_terminal() {
             thread::sleep(every);
             let metrics = sampler.add(self.limits.ask(&client)?);
-            return show(shared.output, &metrics.to_json(), FIELDS);
+            return show(shared.output, metrics.to_json(), FIELDS);
         }
         // A separate thread polls the server, so that keys still work while the server doesn't respond.
         let (sender, samples) = sync_channel::<Sample>(1);

@@ -30,7 +30,7 @@ const ORDERS: [(Order, &str); 5] = [
 ];
 
 /// What the screen shows.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct View {
     url: String,
     metrics: Option<Metrics>,
@@ -42,14 +42,7 @@ pub(super) struct View {
 
 impl View {
     pub(super) fn new(url: &str) -> Self {
-        Self {
-            url: url.to_owned(),
-            metrics: None,
-            error: None,
-            order: 0,
-            is_paused: false,
-            table: TableState::new(),
-        }
+        Self { url: url.to_owned(), ..Self::default() }
     }
 
     pub(super) fn update(&mut self, sample: Sample) {
@@ -79,7 +72,7 @@ impl View {
     fn arrange(&mut self) {
         let Some(metrics) = &mut self.metrics else { return };
         let attention = |it: &Pipeline| {
-            let problems = it.stages.iter().chain([&it.line]).filter_map(|line| line.problem.as_ref());
+            let problems = it.lines().filter_map(|(_, line)| line.problem.as_ref());
             std::cmp::Reverse(problems.map(|problem| problem.is_critical).max())
         };
         let most = |value: f64| std::cmp::Reverse((value * 1e6) as u64);
@@ -93,14 +86,14 @@ impl View {
         }
     }
 
+    fn pipelines(&self) -> impl Iterator<Item = &Pipeline> {
+        self.metrics.iter().flat_map(|metrics| &metrics.pipelines)
+    }
+
     /// Returns all lines, each with a flag that is true for a stage.
     fn lines(&self) -> impl Iterator<Item = (&str, &Line, bool)> {
-        let pipelines = self.metrics.iter().flat_map(|metrics| &metrics.pipelines);
-        pipelines.flat_map(|it| {
-            let name = it.line.name.as_str();
-            std::iter::once((name, &it.line, false))
-                .chain(it.stages.iter().map(move |stage| (name, stage, true)))
-        })
+        self.pipelines()
+            .flat_map(|it| it.lines().map(|(stage, line)| (it.line.name.as_str(), line, stage.is_some())))
     }
 
     pub(super) fn draw(&mut self, frame: &mut Frame<'_>) {
@@ -122,8 +115,7 @@ impl View {
     }
 
     fn head(&self) -> Paragraph<'_> {
-        let pipelines = self.metrics.iter().flat_map(|metrics| &metrics.pipelines);
-        let rate = pipelines.fold(0.0, |sum, pipeline| sum + pipeline.line.rate);
+        let rate = self.pipelines().fold(0.0, |sum, pipeline| sum + pipeline.line.rate);
         let count = self.metrics.as_ref().map_or(0, Metrics::count);
         let text = format!("{}   {} pipelines   {} events/s", self.url, count, short(rate));
         let state = if self.is_paused { "   paused" } else { "" };
@@ -132,7 +124,7 @@ impl View {
 
     fn table(&self) -> Table<'static> {
         let right = |text: String| Cell::new(Text::from(text).alignment(Alignment::Right));
-        let mut pipelines = self.metrics.iter().flat_map(|metrics| &metrics.pipelines);
+        let mut pipelines = self.pipelines();
         let rows = self.lines().map(|(_, line, is_stage)| {
             let mark = if line.problem.is_some() { "!" } else { " " };
             let name = if is_stage {
@@ -155,19 +147,14 @@ impl View {
             let style = if is_stage { Style::new() } else { Style::new().add_modifier(Modifier::BOLD) };
             row.style(line.problem.as_ref().map_or(style, |problem| style.fg(color(problem))))
         });
-        let mut widths = vec![
-            Constraint::Min(20),
-            Constraint::Length(11),
-            Constraint::Length(9),
-            Constraint::Length(9),
-            Constraint::Length(9),
-            Constraint::Length(7),
-        ];
-        if self.lines().any(|(_, line, _)| line.deliveries.is_some()) {
+        let (min_name, others) = if self.lines().any(|(_, line, _)| line.deliveries.is_some()) {
             // The columns of groups still fit into a terminal of 80 characters.
-            widths = [14, 10, 8, 7, 7, 7, 7, 11].map(Constraint::Length).to_vec();
-            widths[0] = Constraint::Min(14);
-        }
+            (14, &[10, 8, 7, 7, 7, 7, 11][..])
+        } else {
+            (20, &[11, 9, 9, 9, 7][..])
+        };
+        let mut widths = Constraint::from_lengths(others.iter().copied());
+        widths.insert(0, Constraint::Min(min_name));
         let names = ["EVENTS/S", "BACKLOG", "LATENCY", "FAILED", "PENDING", "REDELIVERED"];
         let header = [Cell::new("  PIPELINE, STAGE"), Cell::new("STATE")];
         let header = header.into_iter().chain(names.map(|name| right(name.to_owned())));

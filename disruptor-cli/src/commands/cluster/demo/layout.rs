@@ -55,19 +55,16 @@ impl<'a> Layout<'a> {
 
     /// Writes the configurations, and returns the servers.
     pub(super) fn configure(&self, program: Option<&Path>) -> io::Result<Vec<Process>> {
-        (0..NODES.len()).map(|index| self.server(index, program)).collect()
-    }
-
-    fn server(&self, index: usize, program: Option<&Path>) -> io::Result<Process> {
-        let node = NODES[index];
         let addresses = self.ports.iter().map(|ports| format!("127.0.0.1:{}", ports.peer));
         let peers: Value = NODES.into_iter().zip(addresses).collect();
-        let cluster = json!({"node": node, "peers": peers});
-        let mut command = command(program.unwrap_or(&std::env::current_exe()?))?;
-        command.args(program.is_none().then_some("serve")).args(["--data", node]);
-        let bind = format!("127.0.0.1:{}", self.ports[index].http);
-        let config = json!({"server": {"bind": bind, "cluster": cluster}});
-        Process::new(self.directory, node, format!("http://{bind}"), command, &config)
+        let server = |(node, ports): (&str, &Ports)| {
+            let mut command = command(program.unwrap_or(&std::env::current_exe()?))?;
+            command.args(program.is_none().then_some("serve")).args(["--data", node]);
+            let bind = format!("127.0.0.1:{}", ports.http);
+            let config = json!({"server": {"bind": bind, "cluster": {"node": node, "peers": peers}}});
+            Process::new(self.directory, node, format!("http://{bind}"), command, &config)
+        };
+        NODES.into_iter().zip(&self.ports).map(server).collect()
     }
 }
 
