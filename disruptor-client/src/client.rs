@@ -29,7 +29,7 @@ impl Client {
 
     /// Returns the status of each pipeline.
     pub fn pipelines(&self) -> Result<Vec<PipelineStatus>> {
-        self.http.json(&Call::new("GET /api/v1/disruptor", &[]))
+        self.ask("GET /api/v1/disruptor")
     }
 
     /// Creates a pipeline. If it exists with the same definition, this changes nothing.
@@ -56,17 +56,21 @@ impl Client {
     /// Returns the server's version. If the server uses tokens, this call requires one, so it also serves to
     /// check the token.
     pub fn version(&self) -> Result<Version> {
-        self.http.json(&Call::new("GET /api/v1/version", &[]))
+        self.ask("GET /api/v1/version")
     }
 
     /// Returns the status of each agent, if the server is embedded in a program with agents.
     pub fn agents(&self) -> Result<Vec<AgentStatus>> {
-        self.http.json(&Call::new("GET /api/v1/agents", &[]))
+        self.ask("GET /api/v1/agents")
     }
 
     /// Restarts an agent with all its workers, once it has handled the messages that it has already received.
     pub fn restart_agent(&self, name: &str) -> Result {
         self.http.fetch(&Call::new("POST /api/v1/agents/{agent}/restart", &[name])).map(drop)
+    }
+
+    pub(crate) fn ask<T: DeserializeOwned>(&self, route: &'static str) -> Result<T> {
+        self.http.json(&Call::new(route, &[]))
     }
 
     /// Reads JSON from any path, such as a route that is newer than this client.

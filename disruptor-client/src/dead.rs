@@ -12,8 +12,14 @@ use crate::pipeline::Pipeline;
 impl Pipeline {
     /// Returns the pipeline's dead letters.
     pub fn dead_letters(&self) -> DeadLetters {
-        let (pipeline, ready) = (self.clone(), VecDeque::new());
-        DeadLetters { pipeline, from: 0, stage: None, with_done: false, ready, has_ended: false }
+        DeadLetters {
+            pipeline: self.clone(),
+            from: 0,
+            stage: None,
+            with_done: false,
+            ready: VecDeque::new(),
+            has_ended: false,
+        }
     }
 
     /// Makes a group deliver the event of one of its dead letters again. Nothing is published, so stages,
@@ -79,11 +85,12 @@ impl DeadLetters {
     }
 
     fn fetch(&mut self) -> Result {
-        let call = self.pipeline.call("GET /api/v1/disruptor/{pipeline}/dead").query(&[
-            ("from", Some(self.from.to_string())),
-            ("stage", self.stage.clone()),
-            ("done", self.with_done.then(|| "true".to_owned())),
-        ]);
+        let call = self
+            .pipeline
+            .call("GET /api/v1/disruptor/{pipeline}/dead")
+            .query("from", Some(self.from))
+            .query("stage", self.stage.as_ref())
+            .flag("done", self.with_done);
         let http = &self.pipeline.client.http;
         let lines = http.fetch(&call)?;
         self.ready = lines.lines().map(|line| http.parse(line.as_bytes())).collect::<Result<_, _>>()?;

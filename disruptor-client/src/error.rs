@@ -210,14 +210,6 @@ impl Error {
         }
     }
 
-    /// Whether no later attempt to connect can succeed, not even after an operator has mended the service.
-    pub(crate) fn is_final(&self) -> bool {
-        match self {
-            Self::Refused(refusal) => refusal.status < 500 && !matches!(refusal.status, 408 | 429),
-            _ => !self.is_temporary(),
-        }
-    }
-
     /// Whether it is certain that the request had no effect.
     pub(crate) fn is_without_effect(&self) -> bool {
         self.is_outcome_known() && self.stored() == 0

@@ -31,8 +31,7 @@ impl Pipeline {
 
     /// Returns the pipeline's consumer groups.
     pub fn groups(&self) -> Result<Vec<GroupStatus>> {
-        let list: GroupList = self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/groups"))?;
-        Ok(list.groups)
+        Ok(self.ask::<GroupList>("GET /api/v1/disruptor/{pipeline}/groups")?.groups)
     }
 }
 
@@ -63,10 +62,11 @@ impl Group {
     /// If an event's data isn't a `T`, the whole pull fails, and its events are delivered again after the
     /// group's `ack_wait`. To reject such events one by one, pull [`serde_json::Value`]s.
     pub fn pull<T: DeserializeOwned>(&self, max: usize, wait: Duration) -> Result<Pulled<T>> {
-        let query = [("max", Some(max.to_string())), ("wait", Some(wait.as_secs_f64().to_string()))];
-        let mut call = self.call("POST /api/v1/disruptor/{pipeline}/groups/{group}/pull").query(&query);
-        call.extra_time = wait;
-        self.pipeline.client.http.json(&call)
+        let call = self
+            .call("POST /api/v1/disruptor/{pipeline}/groups/{group}/pull")
+            .query("max", Some(max))
+            .query("wait", Some(wait.as_secs_f64()));
+        self.pipeline.client.http.json(&call.extra_time(wait))
     }
 
     /// Finishes events. When this returns, the group never delivers them again.

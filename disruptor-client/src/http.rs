@@ -1,6 +1,6 @@
 //! Single requests: their redirects and errors.
 
-use std::fmt;
+use std::fmt::{self, Write};
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -60,12 +60,6 @@ pub(crate) enum Token {
     Function(Arc<dyn Fn() -> Result<String, String> + Send + Sync>),
 }
 
-impl Token {
-    pub(crate) fn is_function(&self) -> bool {
-        matches!(self, Self::Function(_))
-    }
-}
-
 /// A callback that gets the name of a service, and the new state of a connection to it.
 type OnState = Arc<dyn Fn(&str, &ConnectionState) + Send + Sync>;
 
@@ -95,16 +89,16 @@ impl Settings {
 }
 
 /// A request.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Call<'a> {
     method: &'static str,
     pub(crate) path: String,
     pub(crate) headers: Vec<(&'a str, &'a str)>,
-    pub(crate) body: &'a [u8],
+    body: &'a [u8],
     /// Whether the request is idempotent.
     pub(crate) is_idempotent: bool,
     /// Extra time that the server may take in addition to the timeout.
-    pub(crate) extra_time: Duration,
+    extra_time: Duration,
     /// Where to record the instance of the pipeline that responds.
     pub(crate) instance: Option<LastInstance>,
 }
@@ -127,19 +121,30 @@ impl<'a> Call<'a> {
     }
 
     pub(crate) fn raw(method: &'static str, path: String) -> Self {
-        let is_idempotent = method != "POST";
-        let extra_time = Duration::ZERO;
-        Self { method, path, headers: vec![], body: b"", is_idempotent, extra_time, instance: None }
+        Self { method, path, is_idempotent: method != "POST", ..Self::default() }
     }
 
-    /// Appends the parameters that have a value.
-    pub(crate) fn query(mut self, parameters: &[(&str, Option<String>)]) -> Self {
-        for (name, value) in parameters {
-            let Some(value) = value else { continue };
+    /// Appends a parameter, if it has a value.
+    pub(crate) fn query(mut self, name: &str, value: Option<impl ToString>) -> Self {
+        if let Some(value) = value {
             let separator = if self.path.contains('?') { '&' } else { '?' };
-            self.path += &format!("{separator}{name}={}", utf8_percent_encode(value, ESCAPED));
+            let _ =
+                write!(self.path, "{separator}{name}={}", utf8_percent_encode(&value.to_string(), ESCAPED));
         }
         self
+    }
+
+    pub(crate) fn flag(self, name: &str, is_set: bool) -> Self {
+        self.query(name, is_set.then_some(true))
+    }
+
+    pub(crate) fn extra_time(self, extra_time: Duration) -> Self {
+        Self { extra_time, ..self }
+    }
+
+    /// Tells the server how long to wait, and lets the response take that much longer.
+    pub(crate) fn timeout(self, timeout: Option<Duration>) -> Self {
+        self.query("timeout", timeout.map(|it| it.as_secs_f64())).extra_time(timeout.unwrap_or_default())
     }
 
     pub(crate) fn idempotent(self) -> Self {
@@ -418,9 +423,7 @@ fn certificates(file: &Path) -> Result<Vec<Certificate<'static>>> {
         text: format!("cannot use {} as certificates: {reason}", file.display()),
         help: "a PEM file is needed: it begins with `-----BEGIN CERTIFICATE-----`",
     };
-    let mut text = vec![];
-    let read = std::fs::File::open(file).and_then(|mut file| file.read_to_end(&mut text));
-    read.map_err(|error| wrong(&error))?;
+    let text = std::fs::read(file).map_err(|error| wrong(&error))?;
     let mut found = vec![];
     for item in parse_pem(&text) {
         if let PemItem::Certificate(one) = item.map_err(|error| wrong(&error))? {
@@ -450,8 +453,8 @@ mod tests {
 
     #[test]
     fn names_and_values_cannot_leave_their_place_in_the_url() {
-        let parameters = [("from", Some("5".to_owned())), ("after", None), ("key", Some("a&b".to_owned()))];
-        let call = Call::new("GET /api/v1/disruptor/{pipeline}/events", &["a/../b?c"]).query(&parameters);
+        let call = Call::new("GET /api/v1/disruptor/{pipeline}/events", &["a/../b?c"]);
+        let call = call.query("from", Some(5)).query("after", None::<&str>).query("key", Some("a&b"));
         assert_eq!(call.path, "/api/v1/disruptor/a%2F..%2Fb%3Fc/events?from=5&key=a%26b");
     }
 }

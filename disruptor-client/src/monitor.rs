@@ -30,17 +30,17 @@ impl Client {
 
     /// Returns the active alerts, the most severe first.
     pub fn alerts(&self) -> Result<Vec<Alert>> {
-        self.http.json(&Call::new("GET /api/v1/alerts", &[]))
+        self.ask("GET /api/v1/alerts")
     }
 
     /// Returns all pipelines, including the pipelines of a program that embeds the server. Also returns the
     /// alerts, evaluated with these thresholds.
     pub fn overview(&self, overrides: &AlertOverrides) -> Result<Overview> {
-        self.http.json(&Call::new("GET /api/v1/overview", &[]).query(&[
-            ("stuck", overrides.stuck.map(|seconds| seconds.to_string())),
-            ("backlog", overrides.backlog.map(|events| events.min(i64::MAX as u64).to_string())),
-            ("latency", overrides.latency.map(|seconds| seconds.to_string())),
-        ]))
+        let call = Call::new("GET /api/v1/overview", &[])
+            .query("stuck", overrides.stuck)
+            .query("backlog", overrides.backlog.map(|events| events.min(i64::MAX as u64)))
+            .query("latency", overrides.latency);
+        self.http.json(&call)
     }
 
     /// Returns the metrics of all pipelines over the given span, downsampled to at most `points`
@@ -78,6 +78,5 @@ impl Pipeline {
 }
 
 fn history(call: Call<'_>, span: Span, points: Option<u64>) -> Call<'_> {
-    let span = serde_json::json!(span).as_str().map(str::to_owned);
-    call.query(&[("span", span), ("points", points.map(|points| points.to_string()))])
+    call.query("span", serde_json::json!(span).as_str()).query("points", points)
 }

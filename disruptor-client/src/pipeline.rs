@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use disruptor_api::{PipelineDetails, PipelineStatus, Ticket, Topology};
+use serde::de::DeserializeOwned;
 
 use crate::client::Client;
 use crate::definition::Definition;
@@ -36,15 +37,14 @@ impl Pipeline {
 
     /// Returns the definition, the status and the range of sequences.
     pub fn get(&self) -> Result<PipelineDetails> {
-        self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}"))
+        self.ask("GET /api/v1/disruptor/{pipeline}")
     }
 
     /// Returns the definition, so that you can edit it and pass it to [`change`](Self::change). Keys that
     /// this client doesn't know are preserved. Secrets are masked as `***`, and the server rejects that
     /// value. You must therefore redefine any stage that has secrets.
     pub fn definition(&self) -> Result<Definition> {
-        let (definition, _) = self.definition_and_revision()?;
-        Ok(definition)
+        Ok(self.definition_and_revision()?.0)
     }
 
     /// Starts the pipeline's stages.
@@ -64,9 +64,11 @@ impl Pipeline {
         Self { forces: true, ..self.clone() }
     }
 
-    fn change_call<'a>(&self, revision: Option<String>, text: &'a [u8]) -> Call<'a> {
-        let query = [("revision", revision), ("force", self.forces.then(|| "true".to_owned()))];
-        self.call("PUT /api/v1/disruptor/{pipeline}").query(&query).body("text/plain", text)
+    fn change_call<'a>(&self, revision: Option<&str>, text: &'a [u8]) -> Call<'a> {
+        self.call("PUT /api/v1/disruptor/{pipeline}")
+            .query("revision", revision)
+            .flag("force", self.forces)
+            .body("text/plain", text)
     }
 
     /// Changes the definition. The events are kept, and stages that keep their name resume at their
@@ -100,7 +102,7 @@ impl Pipeline {
                 }
             }
             is_retry = true;
-            http.text(&mut http.attempt(&self.change_call(Some(revision.clone()), &body))?)
+            http.fetch_once(&self.change_call(Some(&revision), &body))
         };
         http.parse(http.repeat_if(attempt, |_| true)?.as_bytes())
     }
@@ -108,8 +110,8 @@ impl Pipeline {
     /// Reads the definition and its revision.
     fn definition_and_revision(&self) -> Result<(Definition, String)> {
         let PipelineDetails { definition, revision, .. } = self.get()?;
-        let definition = serde_json::from_value(definition);
-        let definition = definition.map_err(|error| self.client.http.wrong(error.to_string()))?;
+        let definition =
+            serde_json::from_value(definition).map_err(|error| self.client.http.wrong(error.to_string()))?;
         Ok((definition, revision))
     }
 
@@ -125,7 +127,7 @@ impl Pipeline {
 
     /// Returns the stages and their order, both as data and as drawings.
     pub fn topology(&self) -> Result<Topology> {
-        self.client.http.json(&self.call("GET /api/v1/disruptor/{pipeline}/topology"))
+        self.ask("GET /api/v1/disruptor/{pipeline}/topology")
     }
 
     /// Creates a ticket with which a browser can read this pipeline's events. The ticket and its connections
@@ -141,8 +143,12 @@ impl Pipeline {
         purpose: Option<(&'static str, &str)>,
     ) -> Result<Ticket> {
         let call = self.call("POST /api/v1/disruptor/{pipeline}/tickets").idempotent();
-        let call = call.query(&Vec::from_iter(purpose.map(|(name, value)| (name, Some(value.to_owned())))));
-        self.client.http.json(&call.query(&[("ttl", Some(ttl.as_secs_f64().ceil().to_string()))]))
+        let call = purpose.into_iter().fold(call, |call, (name, value)| call.query(name, Some(value)));
+        self.client.http.json(&call.query("ttl", Some(ttl.as_secs_f64().ceil())))
+    }
+
+    pub(crate) fn ask<T: DeserializeOwned>(&self, route: &'static str) -> Result<T> {
+        self.client.http.json(&self.call(route))
     }
 
     /// Creates a request for a route whose only placeholder is the pipeline.

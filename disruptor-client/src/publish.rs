@@ -96,7 +96,7 @@ impl Client {
         let http = &self.http;
         match id {
             Some(_) => http.json(&call.idempotent()),
-            None => http.parse(http.text(&mut http.attempt(&call)?)?.as_bytes()),
+            None => http.parse(http.fetch_once(&call)?.as_bytes()),
         }
     }
 }
@@ -197,12 +197,12 @@ impl Message<'_> {
     /// attributes `id`, `source` and `type` are required, and `specversion` defaults to 1.0. The whole
     /// request is then one event.
     pub fn attribute(mut self, name: &str, value: &str) -> Self {
-        let (header, value) = (format!("ce-{name}"), utf8_percent_encode(value, ESCAPED).to_string());
+        let header = format!("ce-{name}");
         if self.attributes.is_empty() {
             self.attributes.push(("ce-specversion".to_owned(), "1.0".to_owned()));
         }
         self.attributes.retain(|(other, _)| *other != header);
-        self.attributes.push((header, value));
+        self.attributes.push((header, utf8_percent_encode(value, ESCAPED).to_string()));
         self
     }
 
@@ -286,18 +286,16 @@ impl Message<'_> {
                 }
                 Err(error) => error,
             };
-            let can_repeat = error.is_outcome_known() && error.is_temporary();
-            if can_repeat {
-                let new = error.stored();
-                // Replace the lines that were already stored with blank lines, so that line numbers in errors
-                // still refer to the original text.
-                let (end, count) = end_of_events(&lines, new);
-                lines.to_mut().splice(..end, std::iter::repeat_n(b'\n', count as usize));
-                stored += new;
-                retries.wait(settings, error).map_err(|error| error.after(stored - new))?;
-            } else {
+            if !error.is_outcome_known() || !error.is_temporary() {
                 return Err(error.after(stored));
             }
+            let new = error.stored();
+            // Replace the lines that were already stored with blank lines, so that line numbers in errors
+            // still refer to the original text.
+            let (end, count) = end_of_events(&lines, new);
+            lines.to_mut().splice(..end, std::iter::repeat_n(b'\n', count));
+            stored += new;
+            retries.wait(settings, error).map_err(|error| error.after(stored - new))?;
         }
     }
 
@@ -329,19 +327,16 @@ impl Message<'_> {
         };
         let tag = tag.map(|tag| format!("\"{tag}\""));
         let compressed = self.compresses.then(|| gzip(bytes)).transpose().map_err(Error::data)?;
-        let parameters = [
-            ("key", self.key.clone()),
-            ("expect", expect),
-            ("kind", self.kind.clone()),
-            ("correlation", self.correlation.clone()),
-            ("causation", self.causation.clone()),
-            ("until", until),
-            ("timeout", limit.map(|limit| limit.as_secs_f64().to_string())),
-        ];
         let mut call = self
             .pipeline
             .call("POST /api/v1/disruptor/{pipeline}/events")
-            .query(&parameters)
+            .query("key", self.key.as_ref())
+            .query("expect", expect)
+            .query("kind", self.kind.as_ref())
+            .query("correlation", self.correlation.as_ref())
+            .query("causation", self.causation.as_ref())
+            .query("until", until)
+            .timeout(limit)
             .body(media, compressed.as_deref().unwrap_or(bytes));
         call.headers.extend(self.compresses.then_some(("content-encoding", "gzip")));
         call.headers.extend(tag.as_deref().map(|tag| ("if-match", tag)));
@@ -357,9 +352,8 @@ impl Message<'_> {
         }
         call.is_idempotent = id.is_some() || !self.attributes.is_empty();
         call.instance = Some(instance.clone());
-        call.extra_time = limit.unwrap_or_default();
         let http = &self.pipeline.client.http;
-        let text = if repeats { http.fetch(&call)? } else { http.text(&mut http.attempt(&call)?)? };
+        let text = if repeats { http.fetch(&call)? } else { http.fetch_once(&call)? };
         let published: Published = http.parse(text.as_bytes())?;
         Ok(build!(Published { etag: Some(instance.qualify(published.sequence)), ..published }))
     }
@@ -387,7 +381,7 @@ fn write_line<T: Serialize + ?Sized>(event: &T, line: &mut Vec<u8>) -> Result<()
 
 /// Returns the byte offset and the line count at the end of the first `events` events. Blank lines aren't
 /// events.
-fn end_of_events(lines: &[u8], events: u64) -> (usize, u64) {
+fn end_of_events(lines: &[u8], events: u64) -> (usize, usize) {
     let (mut end, mut count, mut left) = (0, 0, events);
     for line in lines.split_inclusive(|byte| *byte == b'\n') {
         if left == 0 {

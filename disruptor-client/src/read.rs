@@ -113,16 +113,16 @@ impl Read {
             Start::Live | Start::Last(0) => Some("live".to_owned()),
             Start::Last(events) => Some(format!("-{}", events.min(i64::MAX as u64))),
         };
-        let parameters = [
-            ("from", from),
-            ("since", self.since.map(|time| humantime::format_rfc3339_nanos(time).to_string())),
-            ("key", self.key.clone()),
-            ("follow", follows.then(|| "true".to_owned())),
-            ("stale", self.is_stale.then(|| "true".to_owned())),
-            ("limit", self.left.map(|left| left.to_string())),
-            ("after", self.after.clone()),
-        ];
-        let mut call = self.pipeline.call("GET /api/v1/disruptor/{pipeline}/events").query(&parameters);
+        let mut call = self
+            .pipeline
+            .call("GET /api/v1/disruptor/{pipeline}/events")
+            .query("from", from)
+            .query("since", self.since.map(humantime::format_rfc3339_nanos))
+            .query("key", self.key.as_ref())
+            .flag("follow", follows)
+            .flag("stale", self.is_stale)
+            .query("limit", self.left)
+            .query("after", self.after.as_ref());
         call.headers.push(("accept", accept));
         call.instance = Some(self.pipeline.instance.clone());
         call

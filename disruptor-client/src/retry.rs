@@ -32,13 +32,17 @@ impl Http {
         }
     }
 
+    pub(crate) fn fetch_once(&self, call: &Call<'_>) -> Result<String> {
+        self.text(&mut self.attempt(call)?)
+    }
+
     /// Sends a request, and reads its response. If the connection breaks while the response is being read,
     /// the attempt counts as failed.
     pub(crate) fn fetch(&self, call: &Call<'_>) -> Result<String> {
         let has_key = call.headers.iter().any(|(name, _)| *name == "idempotency-key");
         let mut in_doubt = None;
         let attempt = || {
-            self.attempt(call).and_then(|mut response| self.text(&mut response)).inspect_err(|error| {
+            self.fetch_once(call).inspect_err(|error| {
                 if has_key && !error.is_outcome_known() {
                     in_doubt = Some(error.clone());
                 }

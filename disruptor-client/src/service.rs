@@ -83,7 +83,7 @@ impl Service {
     /// # Errors
     /// Fails if the server has no such service.
     pub fn partitions(&self) -> Result<Vec<String>> {
-        self.log.client.http.json(&self.log.call("GET /api/v1/disruptor/{pipeline}/partitions"))
+        self.log.ask("GET /api/v1/disruptor/{pipeline}/partitions")
     }
 
     /// Returns a handle whose calls and their replies travel as [postcard](https://docs.rs/postcard), also in its
@@ -225,12 +225,12 @@ impl Service {
 
     /// Returns the OpenAPI description of this service, with the schemas of its types.
     pub fn contract(&self) -> Result<serde_json::Value> {
-        self.log.client.http.json(&self.log.call("GET /api/v1/disruptor/{pipeline}/openapi.json"))
+        self.log.ask("GET /api/v1/disruptor/{pipeline}/openapi.json")
     }
 
     /// Returns the state of the service on this server.
     pub fn status(&self) -> Result<ServiceStatus> {
-        self.log.client.http.json(&self.log.call("GET /api/v1/disruptor/{pipeline}/service"))
+        self.log.ask("GET /api/v1/disruptor/{pipeline}/service")
     }
 
     /// Skips the input at which the service has failed, and restarts the service. Every later replay also
@@ -248,14 +248,13 @@ impl Service {
 
     /// Restarts a failed service on this server from its last snapshot.
     pub fn restart(&self) -> Result<ServiceStatus> {
-        self.log.client.http.json(&self.log.call("POST /api/v1/disruptor/{pipeline}/service/restart"))
+        self.log.ask("POST /api/v1/disruptor/{pipeline}/service/restart")
     }
 
     /// Takes a snapshot, and returns once it is stored.
     pub fn snapshot(&self) -> Result<ServiceStatus> {
-        let mut call = self.log.call("POST /api/v1/disruptor/{pipeline}/service/snapshot");
-        call.extra_time = Duration::from_secs(60);
-        self.log.client.http.json(&call)
+        let call = self.log.call("POST /api/v1/disruptor/{pipeline}/service/snapshot");
+        self.log.client.http.json(&call.extra_time(Duration::from_secs(60)))
     }
 
     /// Switches all replicas of the service to a version of its behaviour, at the same sequence.
@@ -283,19 +282,22 @@ impl ServiceRequest<'_> {
     }
 
     /// Sets how long the server waits for the reply in each attempt, up to 300 seconds.
-    pub fn timeout(self, timeout: Duration) -> Self {
-        Self { options: QueryOptions { timeout: Some(timeout), ..self.options }, ..self }
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = Some(timeout);
+        self
     }
 
     /// Makes a query wait until the state includes the call with this sequence, instead of asking a majority.
-    pub fn after(self, sequence: i64) -> Self {
-        Self { options: QueryOptions { after: Some(sequence.max(STALE)), ..self.options }, ..self }
+    pub fn after(mut self, sequence: i64) -> Self {
+        self.options.after = Some(sequence.max(STALE));
+        self
     }
 
     /// Makes a query see every call that was answered before, whichever server answers it. This is the
     /// default, and costs a round trip from the leader to a majority.
-    pub fn linearizable(self) -> Self {
-        Self { options: QueryOptions { after: None, ..self.options }, ..self }
+    pub fn linearizable(mut self) -> Self {
+        self.options.after = None;
+        self
     }
 
     /// Lets the server answer a query from its own state, which may lag. That needs no leader.
@@ -304,8 +306,9 @@ impl ServiceRequest<'_> {
     }
 
     /// Chooses one of the service's named queries.
-    pub fn named(self, name: impl Into<String>) -> Self {
-        Self { options: QueryOptions { name: Some(name.into()), ..self.options }, ..self }
+    pub fn named(mut self, name: impl Into<String>) -> Self {
+        self.options.name = Some(name.into());
+        self
     }
 
     /// Sends the call, as [`Service::call`] does.

@@ -109,7 +109,7 @@ impl Session {
     fn poll_receive<M: DeserializeOwned>(&self, context: &Context<'_>) -> Poll<Result<PrivateMessage<M>>> {
         let message = ready!(self.0.poll_message(context.waker()))?;
         Poll::Ready(
-            self.0.parse(&message.json).map(|data| PrivateMessage { sequence: message.sequence, data }),
+            self.0.http.parse(&message.json).map(|data| PrivateMessage { sequence: message.sequence, data }),
         )
     }
 
@@ -134,13 +134,15 @@ impl Drop for Session {
 
 impl SessionQuery<'_> {
     /// See [`ServiceRequest::after`](crate::ServiceRequest::after).
-    pub fn after(self, sequence: i64) -> Self {
-        Self { options: QueryOptions { after: Some(sequence.max(STALE)), ..self.options }, ..self }
+    pub fn after(mut self, sequence: i64) -> Self {
+        self.options.after = Some(sequence.max(STALE));
+        self
     }
 
     /// See [`ServiceRequest::linearizable`](crate::ServiceRequest::linearizable).
-    pub fn linearizable(self) -> Self {
-        Self { options: QueryOptions { after: None, ..self.options }, ..self }
+    pub fn linearizable(mut self) -> Self {
+        self.options.after = None;
+        self
     }
 
     /// See [`ServiceRequest::stale`](crate::ServiceRequest::stale).

@@ -28,11 +28,10 @@ pub struct RestoreRequest<'a> {
 impl Client {
     /// Prepares to restore a backup into the server. The token needs the role `admin`.
     pub fn restore<'a>(&self, backup: &'a Backup) -> RestoreRequest<'a> {
-        let (client, pipelines) = (self.clone(), Vec::new());
         RestoreRequest {
-            client,
+            client: self.clone(),
             backup,
-            pipelines,
+            pipelines: Vec::new(),
             is_local: false,
             is_stopped: false,
             skips_existing: false,
@@ -84,9 +83,11 @@ impl RestoreRequest<'_> {
     }
 
     fn call<'a>(&self, pipeline: &BackedUpPipeline, is_check: bool, body: &'a [u8]) -> Call<'a> {
-        let flags = [("local", self.is_local), ("stopped", self.is_stopped), ("check", is_check)];
-        let query = flags.map(|(name, is_set)| (name, is_set.then(|| "true".to_owned())));
-        Call::new("PUT /api/v1/backup/{pipeline}", &[&pipeline.name]).query(&query).body(MEDIA_TYPE, body)
+        Call::new("PUT /api/v1/backup/{pipeline}", &[&pipeline.name])
+            .flag("local", self.is_local)
+            .flag("stopped", self.is_stopped)
+            .flag("check", is_check)
+            .body(MEDIA_TYPE, body)
     }
 
     /// Sends the bounds and the definition, so that the server can check them.
@@ -103,8 +104,7 @@ impl RestoreRequest<'_> {
     }
 
     fn restore(&self, pipeline: &BackedUpPipeline) -> Result<PipelineDetails> {
-        let (http, mut call) = (&self.client.http, self.call(pipeline, false, b""));
-        call.extra_time = OPEN_TIMEOUT;
+        let (http, call) = (&self.client.http, self.call(pipeline, false, b"").extra_time(OPEN_TIMEOUT));
         let upload = || http.text(&mut http.upload(&call, &mut self.backup.records(pipeline))?);
         http.parse(http.repeat_if(upload, Error::is_without_effect)?.as_bytes())
     }

@@ -69,10 +69,9 @@ pub struct BackupReport {
 impl Client {
     /// Prepares a backup of the server into a directory. The token needs the role `admin`.
     pub fn backup(&self, directory: impl Into<PathBuf>) -> BackupRequest {
-        let (client, directory) = (self.clone(), directory.into());
         BackupRequest {
-            client,
-            directory,
+            client: self.clone(),
+            directory: directory.into(),
             pipelines: Vec::new(),
             keep: None,
             removes_deleted: false,
@@ -327,8 +326,8 @@ impl Run<'_> {
         let mut held_from = vec![None; set.len()];
         for (index, copy) in set.iter().enumerate().filter(|(_, it)| self.with_channels.contains(&*it.name)) {
             *current = index;
-            let hold = self.read_end(copy, ("hold", Some("true".to_owned())), &mut Vec::new())?;
-            held_from[index] = Some(hold.next.to_string());
+            let hold = self.read_end(copy, ("hold", Some(true)), &mut Vec::new())?;
+            held_from[index] = Some(hold.next);
         }
         let mut overlapping = Vec::new();
         // A service recognizes its stored outputs without a deduplication window.
@@ -336,7 +335,7 @@ impl Run<'_> {
         let targets: HashSet<_> = sources.flat_map(|it| it.targets.clone()).collect();
         for (index, copy) in set.iter_mut().enumerate() {
             *current = index;
-            let end = self.read_end(copy, ("held_from", held_from[index].take()), &mut states[index])?;
+            let end = self.read_end(copy, ("held_from", held_from[index]), &mut states[index])?;
             if end.channels_moved {
                 return Err(Stop::Changed("the channels of the service didn't stay paused"));
             }
@@ -381,10 +380,10 @@ impl Run<'_> {
     fn read_end(
         &self,
         copy: &BackedUpPipeline,
-        parameter: (&'static str, Option<String>),
+        (name, value): (&str, Option<impl ToString>),
         records: &mut Vec<u8>,
     ) -> Result<Bounds, Stop> {
-        let call = Call::new("GET /api/v1/backup/{pipeline}/end", &[&copy.name]).query(&[parameter]);
+        let call = Call::new("GET /api/v1/backup/{pipeline}/end", &[&copy.name]).query(name, value);
         let mut response = Response::to(self.http, &call)?;
         let end = response.read_to_bounds(records)?;
         response.finish();

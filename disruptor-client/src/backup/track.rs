@@ -74,12 +74,11 @@ fn request<'a>(
     track: &Track,
     to: Option<i64>,
 ) -> Result<(Bounds, Response<'a>)> {
-    let call = Call::new("GET /api/v1/backup/{pipeline}/events", &[pipeline]).query(&[
-        ("dead", (kind == Kind::DeadLetters).then(|| "true".to_owned())),
-        ("last", track.last_checksum.map(|_| (track.next - 1).to_string())),
-        ("checksum", track.last_checksum.map(|checksum| checksum.to_string())),
-        ("to", to.map(|to| to.to_string())),
-    ]);
+    let call = Call::new("GET /api/v1/backup/{pipeline}/events", &[pipeline])
+        .flag("dead", kind == Kind::DeadLetters)
+        .query("last", track.last_checksum.map(|_| track.next - 1))
+        .query("checksum", track.last_checksum)
+        .query("to", to);
     let mut response = Response::to(http, &call)?;
     Ok((response.read_to_bounds(&mut Vec::new())?, response))
 }
@@ -108,11 +107,11 @@ impl Writer<'_> {
     pub(super) fn copy(
         &mut self,
         http: &Http,
-        (pipeline, kind): (&str, Kind),
+        source @ (_, kind): (&str, Kind),
         track: &mut Track,
         to: Option<i64>,
     ) -> Result<Bounds> {
-        let (bounds, mut response) = request(http, (pipeline, kind), track, to)?;
+        let (bounds, mut response) = request(http, source, track, to)?;
         let origin = match kind {
             // Each replica numbers its dead letters in its own way.
             Kind::DeadLetters => format!("{} {} {}", bounds.instance, bounds.leader, bounds.epoch),
@@ -124,7 +123,7 @@ impl Writer<'_> {
             return Err(http.wrong("it continues events that the backup doesn't have".to_owned()));
         } else if origin != track.origin {
             *track = Track::default();
-            return self.copy(http, (pipeline, kind), track, to);
+            return self.copy(http, source, track, to);
         }
         let mut file = None;
         let received = self.receive(&mut response, (kind, bounds.next), track, &mut file);

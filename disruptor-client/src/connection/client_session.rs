@@ -9,8 +9,9 @@ use disruptor_api::wire::Frame;
 use crate::error::{Error, Result};
 
 /// What happens when the service closes a session.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum OnClose {
+    #[default]
     End,
     Renew,
 }
@@ -21,6 +22,7 @@ pub(crate) struct Arrival {
     pub(crate) json: Vec<u8>,
 }
 
+#[derive(Default)]
 pub(super) struct ClientSession {
     on_close: OnClose,
     pub(super) id: Option<u64>,
@@ -57,28 +59,7 @@ pub(super) struct ClientSession {
 
 impl ClientSession {
     pub(super) fn new(on_close: OnClose) -> Self {
-        Self {
-            on_close,
-            id: None,
-            silence: None,
-            is_expected: true,
-            has_asked: false,
-            inbox: VecDeque::new(),
-            leftovers: VecDeque::new(),
-            received: 0,
-            received_time: 0,
-            is_attached: false,
-            received_at_hello: 0,
-            acknowledged: 0,
-            has_sent_leave: false,
-            is_leaving: false,
-            leaving_since: None,
-            renewal: None,
-            end: None,
-            is_end_reported: false,
-            readers: Vec::new(),
-            has_news: false,
-        }
+        Self { on_close, is_expected: true, ..Self::default() }
     }
 
     /// Whether the client needs a link even without requests.

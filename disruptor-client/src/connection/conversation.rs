@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::Code;
 use disruptor_api::wire::{Frame, Frames, MIN_MESSAGE_BYTES, OK, Outcome, VERSION};
-use tungstenite::WebSocket;
+use tungstenite::{Message, WebSocket};
 
 use super::client_session::Arrival;
 use super::handshake::{Stream, Timeouts, broken, parse_problem};
@@ -67,10 +67,6 @@ pub(super) struct Patience {
 impl Patience {
     pub(super) fn new(silence: Duration) -> Self {
         Self { tcp: MIN_TCP_TIMEOUT, silence, least_silence: silence }
-    }
-
-    fn reset(&mut self) {
-        *self = Self::new(self.least_silence);
     }
 
     /// Notes an attempt that has ended without a reply.
@@ -161,7 +157,7 @@ impl<'a> Conversation<'a> {
             link.limit_retransmissions(self.patience.tcp).map_err(|error| self.broken(error))?;
         }
         let Some(hello) = connection.update(|state| state.hello(settings.silence)) else { return Ok(()) };
-        link.queue(hello);
+        link.queue(Message::binary(hello));
         let now = Instant::now();
         let mut clock = Clock {
             looked_at: now,
@@ -283,13 +279,15 @@ impl<'a> Conversation<'a> {
             && now - clock.active_at >= PONG_INTERVAL
             && wake_up == WakeUp::default()
         {
-            link.queue_pong();
+            // This gives the server's machine some bytes to acknowledge. A pong needs no response, so a busy
+            // server can't be taken for a lost one.
+            link.queue(Message::Pong(Default::default()));
         }
         if let Some((_, frame)) = session.filter(|(silence, _)| now - clock.sign_of_life_at >= *silence / 4) {
             clock.sign_of_life_at = now;
             let mut message = Vec::new();
             frame.encode(&mut message);
-            link.queue(message);
+            link.queue(Message::binary(message));
         }
         Ok(Some(retry_at.map_or(tick, |at| tick.min(at - now))))
     }
@@ -438,6 +436,6 @@ impl<'a> Conversation<'a> {
 
     fn note_success(&mut self) {
         *self.retries = Retries::default();
-        self.patience.reset();
+        *self.patience = Patience::new(self.patience.least_silence);
     }
 }

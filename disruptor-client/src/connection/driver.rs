@@ -14,6 +14,7 @@ use super::encoding::{Encoding, needs_json};
 use super::handshake::{self, Handshake};
 use super::{Connection, State, requests};
 use crate::error::{Error, Result};
+use crate::http::Token;
 use crate::key::random_id;
 use crate::retry::Retries;
 use crate::state::ConnectionPhase;
@@ -163,9 +164,14 @@ impl Driver<'_> {
     fn recover(&mut self, error: &Error) {
         let (connection, settings) = (self.connection, &self.connection.http.settings);
         self.refused_tokens = if error.status() == Some(401) { self.refused_tokens + 1 } else { 0 };
-        let may_renew =
-            settings.token.is_function() && (1..MAX_REFUSED_TOKENS).contains(&self.refused_tokens);
+        let may_renew = matches!(settings.token, Token::Function(_))
+            && (1..MAX_REFUSED_TOKENS).contains(&self.refused_tokens);
         let limit = if error.is_temporary() || may_renew { settings.retry_for } else { Duration::ZERO };
+        // Whether no later attempt to connect can succeed, not even after an operator has mended the service.
+        let is_final = match error {
+            Error::Refused(refusal) => refusal.status < 500 && !matches!(refusal.status, 408 | 429),
+            _ => !error.is_temporary(),
+        };
         let had_replies = std::mem::take(&mut self.has_replies);
         self.time_left = connection.update(|state| {
             if error.code() == Some(Code::HistoryLost) {
@@ -174,7 +180,7 @@ impl Driver<'_> {
                 if let Some(session) = state.session.as_mut().filter(|session| session.id.is_some()) {
                     session.close("lost", None);
                 }
-            } else if error.is_final() && !may_renew {
+            } else if is_final && !may_renew {
                 state.session.iter_mut().for_each(|session| session.finish(error.clone()));
             }
             if had_replies {

@@ -111,7 +111,11 @@ fn open_at(connection: &Connection, server: &str, url: &mut String, timeouts: Ti
             request.headers_mut().insert(AUTHORIZATION, authorization.parse().map_err(unsendable)?);
         }
         // The library doesn't return the stream with a refusal, whose body may still be unread.
-        let Err(error) = tungstenite::client(request, &mut stream).map(drop).map_err(into_error) else {
+        let upgraded = tungstenite::client(request, &mut stream).map(drop).map_err(|error| match error {
+            HandshakeError::Interrupted(_) => io::Error::from(ErrorKind::TimedOut).into(),
+            HandshakeError::Failure(error) => error,
+        });
+        let Err(error) = upgraded else {
             tcp.set_nonblocking(true).map_err(fail)?;
             return Ok(Handshake::Open(Box::new(socket(stream))));
         };
@@ -128,13 +132,6 @@ fn open_at(connection: &Connection, server: &str, url: &mut String, timeouts: Ti
         }
     }
     Err(Error::unreachable(server, format!("the servers have redirected {MAX_REDIRECTS} times")))
-}
-
-fn into_error<R: tungstenite::handshake::HandshakeRole>(error: HandshakeError<R>) -> tungstenite::Error {
-    match error {
-        HandshakeError::Interrupted(_) => io::Error::from(ErrorKind::TimedOut).into(),
-        HandshakeError::Failure(error) => error,
-    }
 }
 
 fn connect(uri: &Uri, timeouts: Timeouts) -> io::Result<TcpStream> {

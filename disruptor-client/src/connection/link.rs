@@ -56,19 +56,8 @@ impl Link {
         Ok(())
     }
 
-    /// Gives the server's machine some bytes to acknowledge. A pong needs no response, so a busy server can't
-    /// be taken for a lost one.
-    pub(super) fn queue_pong(&self) {
-        self.write(Message::Pong(Bytes::new()));
-    }
-
-    /// Adds a message that isn't from the table.
-    pub(super) fn queue(&self, message: Vec<u8>) {
-        self.write(Message::binary(message));
-    }
-
-    /// The next [`send`](Self::send) reports an error.
-    fn write(&self, message: Message) {
+    /// Adds a message that isn't from the table. The next [`send`](Self::send) reports an error.
+    pub(super) fn queue(&self, message: Message) {
         let mut socket = lock(&self.socket);
         if let Err(error) = unless_blocked(socket.stream.write(message)) {
             socket.error = Some(error);

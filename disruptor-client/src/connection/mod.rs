@@ -93,7 +93,7 @@ impl Drop for Connections {
 }
 
 pub(crate) struct Connection {
-    http: Arc<Http>,
+    pub(crate) http: Arc<Http>,
     service: String,
     pub(crate) encoding: Encoding,
     /// It grows only while the state is locked.
@@ -387,10 +387,6 @@ impl Connection {
         block_on(|context| self.state().table.poll_empty(context.waker()));
         let deadline = Instant::now().checked_add(self.http.settings.leave_timeout());
         block_until(deadline, |context| self.state().session().poll_report(context.waker()));
-    }
-
-    pub(crate) fn parse<T: DeserializeOwned>(&self, json: &[u8]) -> Result<T> {
-        self.http.parse(json)
     }
 
     pub(crate) fn reported(&self) -> ConnectionState {

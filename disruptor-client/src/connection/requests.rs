@@ -22,7 +22,7 @@ pub(crate) struct QueryOptions {
 
 /// Returns a call that still needs its body.
 pub(crate) fn call_request<'a>(service: &str, id: Option<&'a str>, timeout: Option<Duration>) -> Call<'a> {
-    let mut call = with_timeout(Call::new("POST /api/v1/disruptor/{pipeline}/call", &[service]), timeout);
+    let mut call = Call::new("POST /api/v1/disruptor/{pipeline}/call", &[service]).timeout(timeout);
     call.headers.extend(id.map(|id| ("idempotency-key", id)));
     call.is_idempotent = id.is_some();
     call
@@ -33,14 +33,8 @@ pub(crate) fn query_request<'a>(service: &str, options: &QueryOptions, body: &'a
         Some(name) => Call::new("POST /api/v1/disruptor/{pipeline}/query/{name}", &[service, name]),
         None => Call::new("POST /api/v1/disruptor/{pipeline}/query", &[service]),
     };
-    let after = [("after", options.after.map(|sequence| sequence.to_string()))];
-    with_timeout(call, options.timeout).query(&after).body("application/json", body).idempotent()
-}
 
-fn with_timeout(call: Call<'_>, timeout: Option<Duration>) -> Call<'_> {
-    let mut call = call.query(&[("timeout", timeout.map(|it| it.as_secs_f64().to_string()))]);
-    call.extra_time = timeout.unwrap_or_default();
-    call
+    call.timeout(options.timeout).query("after", options.after).body("application/json", body).idempotent()
 }
 
 /// Sends a request of the table, with all retries.

@@ -239,15 +239,15 @@ impl Table {
     }
 
     pub(super) fn poll_empty(&mut self, waker: &Waker) -> Poll<()> {
-        if self.is_empty() {
-            return Poll::Ready(());
-        }
-        self.blocked.push(waker.clone());
-        Poll::Pending
+        self.block_unless(self.is_empty(), waker)
     }
 
     pub(super) fn poll_answered_below(&mut self, number: u64, waker: &Waker) -> Poll<()> {
-        if self.calls.first() >= number {
+        self.block_unless(self.calls.first() >= number, waker)
+    }
+
+    fn block_unless(&mut self, is_ready: bool, waker: &Waker) -> Poll<()> {
+        if is_ready {
             return Poll::Ready(());
         }
         self.blocked.push(waker.clone());
