@@ -96,8 +96,9 @@ fn parse(text: &str, units: &[Unit], what: &str, help: &str) -> Result<u64, Stri
         let (Ok(whole), Ok(part), false) = (digits(whole), digits(fraction), number.is_empty()) else {
             return wrong(format!("{text:?} is not a {what}"));
         };
-        let is_named = |unit: &&Unit| unit.0.iter().any(|known| *known == name || equal(known, name));
-        let size = match units.iter().find(is_named) {
+        // Longer units are case-insensitive, as in `mib`. One letter isn't, because `M` could mean months.
+        let is_name = |known: &&str| *known == name || name.len() > 1 && known.eq_ignore_ascii_case(name);
+        let size = match units.iter().find(|unit| unit.0.iter().any(is_name)) {
             Some(unit) => u128::from(unit.1),
             None if name.is_empty() && whole == 0 && part == 0 => 0,
             None if name.is_empty() => return wrong(format!("the {what} {text:?} has no unit")),
@@ -118,11 +119,6 @@ fn parse(text: &str, units: &[Unit], what: &str, help: &str) -> Result<u64, Stri
         rest = next.trim_start();
     }
     Ok(total as u64)
-}
-
-/// Size units are case-insensitive, as in `mib`. Time units aren't, because `M` could mean months.
-fn equal(known: &str, name: &str) -> bool {
-    name.len() > 1 && known.eq_ignore_ascii_case(name)
 }
 
 /// Writes a value in the largest unit in which it is a whole number.
@@ -190,19 +186,11 @@ impl FromStr for CoreList {
 
 impl fmt::Display for CoreList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut rest = &self.0[..];
-        while let Some(first) = rest.first() {
-            let length = rest.iter().zip(*first..).take_while(|(core, next)| *core == next).count();
-            if rest.len() < self.0.len() {
-                f.write_str(",")?;
-            }
-            match length {
-                1 => write!(f, "{first}")?,
-                _ => write!(f, "{first}-{}", first + length - 1)?,
-            }
-            rest = &rest[length..];
-        }
-        Ok(())
+        let runs = self.0.chunk_by(|core, next| core + 1 == *next).map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => run[0].to_string(),
+        });
+        f.write_str(&Vec::from_iter(runs).join(","))
     }
 }
 

@@ -145,9 +145,7 @@ impl BufRead for Pushed {
 
 impl Read for Pushed {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = self.fill_buf()?.read(into)?;
-        self.consume(read);
-        Ok(read)
+        self.fill_buf()?.read(into).inspect(|read| self.consume(*read))
     }
 }
 

@@ -90,17 +90,12 @@ pub(crate) fn get<'a>(root: &Value<'a>, path: &[Value<'a>]) -> Outcome<'a> {
 }
 
 /// Returns the member or element with this key, if it exists.
-fn existing<'v, 'a>(target: &'v mut Value<'a>, key: &Value<'a>) -> Option<&'v mut Value<'a>> {
+pub(crate) fn existing<'v, 'a>(target: &'v mut Value<'a>, key: &Value<'a>) -> Option<&'v mut Value<'a>> {
     match (target, key) {
         (Value::Object(members), Value::String(key)) => members.edit(0).ok()?.get_mut(key.as_key().ok()?),
         (Value::Array(items), _) => position(key, items.len()).and_then(|at| items.edit(0).ok()?.get_mut(at)),
         _ => None,
     }
-}
-
-/// Returns the value at a path, if it exists and the path has no slices.
-pub(crate) fn existing_at<'v, 'a>(root: &'v mut Value<'a>, path: &[Value<'a>]) -> Option<&'v mut Value<'a>> {
-    path.iter().try_fold(root, existing)
 }
 
 /// Sets the value at a path, and creates the containers that are missing.

@@ -192,8 +192,8 @@ impl Program {
         allowance: &mut Allowance,
         receive: impl FnMut(&Value<'_>) -> bool,
     ) -> Result<(), Error> {
-        let measured = measure(allowance, || self.evaluate(data, metadata, receive));
-        measured.unwrap_or_else(|limit| Err(Error::exceeded(limit, allowance)))
+        measure(allowance, || self.evaluate(data, metadata, receive))
+            .unwrap_or_else(|limit| Err(Error::exceeded(limit, allowance)))
     }
 
     fn evaluate(

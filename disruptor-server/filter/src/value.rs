@@ -385,7 +385,9 @@ impl<'a> Value<'a> {
         }
         match (self, other) {
             (Self::Literal(left), Self::Literal(right)) => number::compare(left, right),
-            (Self::String(left), Self::String(right)) => compare_text(left, right),
+            (Self::String(left), Self::String(right)) => {
+                spend_bulk(left.len().min(right.len())).map_or(Ordering::Less, |()| str::cmp(left, right))
+            }
             (Self::Array(left), Self::Array(right)) => {
                 first_difference(left.iter().zip(&**right)).then(left.len().cmp(&right.len()))
             }
@@ -403,10 +405,6 @@ impl<'a> Value<'a> {
 #[inline]
 pub(crate) fn member<'m, 'a>(members: &'m Map<'a>, key: &Str<'_>) -> Option<&'m Value<'a>> {
     members.get::<str>(key.as_key().ok()?)
-}
-
-fn compare_text(left: &str, right: &str) -> Ordering {
-    spend_bulk(left.len().min(right.len())).map_or(Ordering::Less, |()| left.cmp(right))
 }
 
 /// Compares the sorted keys first, and then the values in the order of their keys.

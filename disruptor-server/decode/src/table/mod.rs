@@ -24,7 +24,7 @@ const SEPARATORS: [u8; 4] = *b"\t;,|";
 /// so a small CSV file can become a lot of JSON.
 pub(crate) const BATCH_FACTOR: usize = 16;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Table {
     options: CsvOptions,
     reader: Option<RowReader>,
@@ -37,8 +37,7 @@ pub(crate) struct Table {
 
 impl Table {
     pub(crate) fn new(options: CsvOptions) -> Self {
-        let at = Location::default();
-        Self { options, reader: None, columns: None, at, is_after_cr: false, is_discarding: false }
+        Self { options, ..Self::default() }
     }
 
     pub(crate) fn schema(&self) -> Option<Schema> {

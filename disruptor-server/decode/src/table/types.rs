@@ -155,7 +155,8 @@ impl Columns {
         let width = self.columns.len();
         let help = "remove anything above the header, and quote values that contain a separator";
         if cells.len() < width || cells[width..].iter().any(|cell| !cell.text.trim().is_empty()) {
-            let text = format!("the header has {}, but this row has {}", count(width), cells.len());
+            let plural = if width == 1 { "" } else { "s" };
+            let text = format!("the header has {width} column{plural}, but this row has {}", cells.len());
             return Err(Error::invalid(text).help(help));
         }
         // If the header has one column but a row has separators, the supposed header is probably a title line
@@ -211,7 +212,9 @@ impl Columns {
         };
         match kind {
             ColumnType::String => write_string(cell, json),
-            _ if is_declared && is_placeholder(text) => json.extend_from_slice(b"null"),
+            _ if is_declared && PLACEHOLDERS.iter().any(|it| text.eq_ignore_ascii_case(it)) => {
+                json.extend_from_slice(b"null")
+            }
             ColumnType::Boolean => json.extend_from_slice(boolean(text).ok_or_else(mismatch)?.as_bytes()),
             ColumnType::Number => {
                 let number = self.number(column, text)?.filter(|it| is_declared || !it.is_code());
@@ -276,21 +279,12 @@ fn error(column: &Column, value: &str, cause: &str, help: String) -> Error {
     Error::new(ErrorKind::Ambiguous, text).help(help)
 }
 
-/// Whether a value is a placeholder for a missing value.
-fn is_placeholder(text: &str) -> bool {
-    PLACEHOLDERS.iter().any(|placeholder| text.eq_ignore_ascii_case(placeholder))
-}
-
 fn boolean(text: &str) -> Option<&'static str> {
     ["true", "false"].into_iter().find(|word| text.eq_ignore_ascii_case(word))
 }
 
 fn write_string(text: &str, json: &mut Vec<u8>) {
     serde_json::to_writer(json, text).expect("a vector takes any string");
-}
-
-fn count(columns: usize) -> String {
-    format!("{columns} column{}", if columns == 1 { "" } else { "s" })
 }
 
 /// Prepares user data for quoting in an error.

@@ -82,10 +82,9 @@ impl Time {
             hour: second / 3600,
             minute: second / 60 % 60,
             second: second % 60,
-            fraction: 0.0,
-            offset: 0,
             weekday: weekday(days),
             yearday: days - days_to(year, 0),
+            ..Self::default()
         })
     }
 

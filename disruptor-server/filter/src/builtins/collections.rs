@@ -5,7 +5,7 @@ use crate::json::{described, prefix, to_text};
 use crate::meter::{Charged, Counted, nested, spend_bulk, spend_scan};
 use crate::operators::{Outcome, add, magnitude, mismatch, subtract};
 use crate::paths::{self, index, iteration_error, key_error};
-use crate::value::{List, Map, Str, Value, member, sorted_indices};
+use crate::value::{List, Map, Value, member, sorted_indices};
 
 pub(super) const TABLE: Table = &[
     ("not", 0, |input, _| Ok((!input.is_true()).into())),
@@ -150,21 +150,17 @@ fn search<'a>(input: &Value<'a>, wanted: &Value<'a>) -> Outcome<'a> {
 fn from_entries<'a>(input: &Value<'a>) -> Outcome<'a> {
     let mut members = Counted::<Map<'a>>::default();
     for entry in children(input)? {
-        let (key, value) = read_entry(entry)?;
+        let mut key = Value::Null;
+        for name in ["key", "Key", "name", "Name"] {
+            if !key.is_true() {
+                key = index(entry, &name.into())?;
+            }
+        }
+        let name = if has(entry, &"value".into())?.is_true() { "value" } else { "Value" };
+        let (key, value) = (key.as_str().ok_or_else(|| key_error(&key))?, index(entry, &name.into())?);
         members.grow(1)?.insert(key.as_key()?.clone(), value);
     }
     Ok(members.into())
-}
-
-fn read_entry<'a>(entry: &Value<'a>) -> Result<(Str<'a>, Value<'a>), String> {
-    let mut key = Value::Null;
-    for name in ["key", "Key", "name", "Name"] {
-        if !key.is_true() {
-            key = index(entry, &name.into())?;
-        }
-    }
-    let name = if has(entry, &"value".into())?.is_true() { "value" } else { "Value" };
-    Ok((key.as_str().ok_or_else(|| key_error(&key))?.clone(), index(entry, &name.into())?))
 }
 
 fn join<'a>(input: &Value<'a>, separator: &Value<'a>) -> Outcome<'a> {

@@ -124,8 +124,15 @@ impl Compiled {
             groups.iter().for_each(|group| names[*group as usize] = Some(name.to_owned()));
             true
         });
-        let (pattern, paid_by) = (pattern.to_owned(), Cell::new(run_number()));
-        Ok(Self { pattern, options, is_for_long_text, regex, names, estimated_bytes, paid_by })
+        Ok(Self {
+            pattern: pattern.to_owned(),
+            options,
+            is_for_long_text,
+            regex,
+            names,
+            estimated_bytes,
+            paid_by: Cell::new(run_number()),
+        })
     }
 
     /// Finds the first match that begins at or after `from`, and returns whether there is one.

@@ -148,7 +148,7 @@ impl Reader<'_> {
         let has_weekday = time.weekday != UNKNOWN_WEEKDAY;
         let week = self.week.filter(|_| has_weekday);
         if let Some((week, first)) =
-            week.filter(|_| time.yearday == UNKNOWN_YEARDAY && !self.has_date_in_year())
+            week.filter(|_| time.yearday == UNKNOWN_YEARDAY && !(self.has_month && self.has_day))
         {
             let first_week = (first - weekday(new_year)).rem_euclid(7);
             time.yearday = first_week + (week - 1) * 7 + (time.weekday - first).rem_euclid(7);
@@ -169,10 +169,6 @@ impl Reader<'_> {
             time.yearday = time.days() - new_year;
         }
         time
-    }
-
-    fn has_date_in_year(&self) -> bool {
-        self.has_month && self.has_day
     }
 }
 

@@ -87,7 +87,8 @@ fn replace<'a>(
     path: &[Value<'a>],
     new: impl FnOnce(Value<'a>) -> Flow<'a, Value<'a>>,
 ) -> Flow<'a> {
-    if let Some(place) = paths::existing_at(root, path) {
+    // This finds nothing if the path has a slice.
+    if let Some(place) = path.iter().try_fold(&mut *root, paths::existing) {
         *place = new(mem::take(place))?;
         return Ok(());
     }

@@ -97,27 +97,29 @@ impl Parser<'_> {
         self.add(Node::Constant(constant))
     }
 
-    fn program(&mut self) -> Parsed<Id> {
+    fn program(&mut self) -> Parsed {
         if self.text.eat("module") {
             self.pipe()?;
             self.text.expect(";")?;
         }
         if matches!(self.text.peek(), "import" | "include") {
-            let (message, help) =
-                ("a filter can't load modules".into(), Some("write the definitions here".into()));
-            return Err(CompileError { message, help, offset: self.text.at });
+            return Err(CompileError {
+                message: "a filter can't load modules".into(),
+                help: Some("write the definitions here".into()),
+                offset: self.text.at,
+            });
         }
         let root = self.pipe()?;
         if self.text.rest().is_empty() { Ok(root) } else { Err(self.text.expected("an operator or the end")) }
     }
 
-    fn pipe(&mut self) -> Parsed<Id> {
+    fn pipe(&mut self) -> Parsed {
         self.query(true)
     }
 
     /// Parses a pipeline of expressions. `has_commas` is false inside an object value, where a comma starts
     /// the next member instead of acting as an operator.
-    fn query(&mut self, has_commas: bool) -> Parsed<Id> {
+    fn query(&mut self, has_commas: bool) -> Parsed {
         let mut parts = Vec::new();
         loop {
             let part = self.expression(0)?;
@@ -135,7 +137,7 @@ impl Parser<'_> {
     }
 
     /// Reads terms, joined by operators that have at least this precedence.
-    fn expression(&mut self, lowest: u8) -> Parsed<Id> {
+    fn expression(&mut self, lowest: u8) -> Parsed {
         let mut left = self.term()?;
         while let Some((precedence, infix)) = infix(self.text.peek()).filter(|(it, _)| *it >= lowest) {
             self.text.next();

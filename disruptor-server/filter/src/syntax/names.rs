@@ -35,7 +35,7 @@ impl<'t> Parser<'t> {
         Some((self.names[at], bindings.count()))
     }
 
-    fn scoped<T>(&mut self, names: &[Name<'t>], read: impl FnOnce(&mut Self) -> T) -> T {
+    pub(super) fn scoped<T>(&mut self, names: &[Name<'t>], read: impl FnOnce(&mut Self) -> T) -> T {
         let known = self.names.len();
         self.names.extend(names);
         let result = read(self);
@@ -71,7 +71,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses what follows `as`.
-    pub(super) fn binding(&mut self, source: Id, has_commas: bool) -> Parsed<Id> {
+    pub(super) fn binding(&mut self, source: Id, has_commas: bool) -> Parsed {
         let (patterns, names) = self.patterns()?;
         self.text.expect("|")?;
         let body = self.scoped(&names, |parser| parser.query(has_commas))?;
@@ -79,7 +79,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses what follows `reduce` or `foreach`.
-    pub(super) fn fold(&mut self, is_foreach: bool) -> Parsed<Id> {
+    pub(super) fn fold(&mut self, is_foreach: bool) -> Parsed {
         let source = self.expression(0)?;
         self.text.expect("as")?;
         let (patterns, names) = self.patterns()?;
@@ -170,14 +170,14 @@ impl<'t> Parser<'t> {
         Ok(())
     }
 
-    pub(super) fn label(&mut self) -> Parsed<Id> {
+    pub(super) fn label(&mut self) -> Parsed {
         let name = self.text.require("a label such as `$done`", is_variable)?;
         self.text.expect("|")?;
         let body = self.scoped(&[Name::Label(name)], Self::pipe)?;
         Ok(self.add(Node::Label(body)))
     }
 
-    pub(super) fn break_to_label(&mut self) -> Parsed<Id> {
+    pub(super) fn break_to_label(&mut self) -> Parsed {
         let offset = self.text.at;
         let name = self.text.require("a label such as `$done`", is_variable)?;
         let Some((_, depth)) = self.find(|it| *it == Name::Label(name)) else {
@@ -189,13 +189,8 @@ impl<'t> Parser<'t> {
         Ok(self.add(Node::Pipe(token, raise)))
     }
 
-    /// Parses what follows `def`: a function, and the filter in which the function is in scope.
-    pub(super) fn definition(&mut self) -> Parsed<Id> {
-        let function = self.function()?;
-        self.scoped(&[function], Self::pipe)
-    }
-
-    fn function(&mut self) -> Parsed<Name<'t>> {
+    /// Parses what follows `def`.
+    pub(super) fn function(&mut self) -> Parsed<Name<'t>> {
         let name = self.text.require("the name of a function", |it| is_name(it) || is_format(it))?;
         let parameters =
             self.list(|parser| parser.text.require("a parameter", |it| is_name(it) || is_variable(it)))?;
@@ -235,7 +230,7 @@ impl<'t> Parser<'t> {
     }
 
     /// Parses what follows the name of a function.
-    pub(super) fn call(&mut self, name: &'t str, offset: usize) -> Parsed<Id> {
+    pub(super) fn call(&mut self, name: &'t str, offset: usize) -> Parsed {
         let arguments = self.list(Self::pipe)?;
         let found = self.find(|it| match *it {
             Name::Function { name: defined, arity, .. } => defined == name && arity == arguments.len(),

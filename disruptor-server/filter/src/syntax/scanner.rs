@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::tree::Id;
+
 /// Something that is wrong with a filter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -23,7 +25,7 @@ impl fmt::Display for CompileError {
 
 impl std::error::Error for CompileError {}
 
-pub(super) type Parsed<T> = Result<T, CompileError>;
+pub(super) type Parsed<T = Id> = Result<T, CompileError>;
 
 /// Longer symbols come first, so that the first match is the longest token.
 const SYMBOLS: [&str; 14] =

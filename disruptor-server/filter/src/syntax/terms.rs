@@ -19,7 +19,7 @@ fn number(value: Option<Value<'_>>) -> Option<Constant> {
 }
 
 impl Parser<'_> {
-    pub(super) fn term(&mut self) -> Parsed<Id> {
+    pub(super) fn term(&mut self) -> Parsed {
         let mut term = deeper(|| self.primary())?;
         loop {
             let token = self.text.peek();
@@ -53,7 +53,7 @@ impl Parser<'_> {
     }
 
     /// Reads `"key"`, `[key]`, `[from:to]` or `[]`.
-    fn subscript(&mut self, target: Id) -> Parsed<Id> {
+    fn subscript(&mut self, target: Id) -> Parsed {
         if !self.text.eat("[") {
             let key = self.string()?.ok_or_else(|| self.text.expected("the name of a field"))?;
             return Ok(self.index(target, key));
@@ -73,7 +73,7 @@ impl Parser<'_> {
         Ok(self.index(target, key))
     }
 
-    fn primary(&mut self) -> Parsed<Id> {
+    fn primary(&mut self) -> Parsed {
         let (token, offset) = (self.text.peek(), self.text.at);
         if let Some(string) = self.string()? {
             return Ok(string);
@@ -117,7 +117,10 @@ impl Parser<'_> {
                 Ok(self.add(Node::Try { body, handler }))
             }
             "reduce" | "foreach" => self.fold(token == "foreach"),
-            "def" => self.definition(),
+            "def" => {
+                let function = self.function()?;
+                self.scoped(&[function], Self::pipe)
+            }
             "label" => self.label(),
             "break" => self.break_to_label(),
             name => self.call(name, offset),
@@ -125,12 +128,12 @@ impl Parser<'_> {
     }
 
     /// Parses what follows the opening parenthesis.
-    pub(super) fn parenthesized(&mut self) -> Parsed<Id> {
+    pub(super) fn parenthesized(&mut self) -> Parsed {
         let inner = self.pipe()?;
         self.text.expect(")").map(|()| inner)
     }
 
-    fn negation(&mut self) -> Parsed<Id> {
+    fn negation(&mut self) -> Parsed {
         let operand = self.term()?;
         let negative = match &self.tree.nodes[operand] {
             Node::Constant(constant) => number(negate(&constant.value()).ok()),
@@ -143,7 +146,7 @@ impl Parser<'_> {
         Ok(self.add(Node::Pipe(operand, negate)))
     }
 
-    fn conditional(&mut self) -> Parsed<Id> {
+    fn conditional(&mut self) -> Parsed {
         let condition = self.pipe()?;
         self.text.expect("then")?;
         let then = self.pipe()?;
@@ -157,7 +160,7 @@ impl Parser<'_> {
         Ok(self.add(Node::If { condition, then, otherwise }))
     }
 
-    fn object(&mut self) -> Parsed<Id> {
+    fn object(&mut self) -> Parsed {
         let mut members = Vec::new();
         while !self.text.eat("}") {
             members.push(self.member()?);
@@ -183,7 +186,7 @@ impl Parser<'_> {
     }
 
     /// Reads the key of a member in an object or a pattern.
-    pub(super) fn key(&mut self) -> Parsed<Id> {
+    pub(super) fn key(&mut self) -> Parsed {
         if let Some(string) = self.string()? {
             return Ok(string);
         }
