@@ -3,7 +3,6 @@
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
 use testkit::{Process, until, within};
 
 use crate::common::Server;
@@ -27,8 +26,7 @@ impl Demo {
         let [first, _, last] = &self.urls[..] else { panic!("{:?}", self.urls) };
         shell.run(&["--url", first, "event", "publish", "orders", "1"]);
         until("the third server has the event", || {
-            let details = shell.run(&["--url", last, "pipeline", "get", "orders", "-o", "json"]);
-            serde_json::from_str::<Value>(&details).expect("JSON")["next"] == count
+            shell.run_json(&["--url", last, "pipeline", "get", "orders"])["next"] == count
         });
     }
 
@@ -40,7 +38,7 @@ impl Demo {
 }
 
 fn demo(shell: &Server, flags: &[&str]) -> Command {
-    let mut command = shell.command(&["cluster", "demo", "--port", "0", "--data"]);
+    let mut command = shell.command("cluster demo --port 0 --data");
     command.arg(shell.directory.path().join("my trial")).args(flags);
     command
 }

@@ -8,7 +8,7 @@ use std::{fs, thread};
 use serde_json::{Value, json};
 use testkit::{Patience, free_port};
 
-use crate::common::{Server, errors, serve};
+use crate::common::{Server, Words, errors};
 
 /// Retries a function until it succeeds. On timeout, its last error is reported.
 pub(crate) fn eventually<T>(mut attempt: impl FnMut() -> Result<T, String>) -> T {
@@ -43,21 +43,16 @@ impl Node {
             node
         });
         for node in &nodes {
-            node.wait(&["cluster", "members"], |members| {
-                members.as_array().is_some_and(|all| all.len() == N)
-            });
+            node.wait("cluster members", |members| members.as_array().is_some_and(|all| all.len() == N));
         }
         nodes
     }
 
     /// Starts a server with these keys in `server.cluster`.
     pub(crate) fn with(name: &str, mut cluster: Value) -> Self {
-        let directory = tempfile::tempdir().expect("a directory");
         (cluster["node"], cluster["bind"]) = (name.into(), format!("127.0.0.1:{}", free_port()).into());
         let config = json!({"server": {"cluster": cluster}, "pipelines": [{"name": "orders", "consistency": "local"}]});
-        let file = directory.path().join("config.json");
-        fs::write(&file, config.to_string()).expect("written");
-        Self(Server::configured(directory, &file))
+        Self(Server::with_config("config.json", config.to_string()))
     }
 
     pub(crate) fn kill(&mut self) {
@@ -65,9 +60,7 @@ impl Node {
     }
 
     pub(crate) fn resume(&mut self) {
-        let config = self.directory.path().join("config.json");
-        let arguments = ["--config", config.to_str().expect("UTF-8")];
-        (self.0.process, self.0.url) = serve(self.directory.path(), "127.0.0.1:0", &arguments);
+        self.0.serve_again(&["--config", &self.file("config.json")]);
     }
 
     pub(crate) fn path(&self, inside: &str) -> PathBuf {
@@ -86,14 +79,14 @@ impl Node {
         self.wait_for_text("/api/v1/cluster", "/pipelines/0/voters", r#"["a","b","c"]"#);
     }
 
-    pub(crate) fn json(&self, arguments: &[&str]) -> Value {
-        serde_json::from_str(&self.retry(&[arguments, &["-o", "json"]].concat())).expect("JSON")
+    pub(crate) fn json(&self, arguments: impl Words) -> Value {
+        serde_json::from_str(&self.retry(&[arguments.words(), vec!["-o", "json"]].concat())).expect("JSON")
     }
 
     /// Repeats a command until it succeeds, and returns what it prints.
-    pub(crate) fn retry(&self, arguments: &[&str]) -> String {
+    pub(crate) fn retry(&self, arguments: impl Words) -> String {
         eventually(|| {
-            let output = self.command(arguments).output().expect("the program");
+            let output = self.output(arguments);
             let text = String::from_utf8_lossy(&output.stdout).into_owned();
             if output.status.success() {
                 Ok(text)
@@ -104,7 +97,7 @@ impl Node {
     }
 
     /// Repeats a command until its result satisfies `check`.
-    pub(crate) fn wait(&self, arguments: &[&str], check: impl Fn(&Value) -> bool) {
+    pub(crate) fn wait(&self, arguments: impl Words, check: impl Fn(&Value) -> bool) {
         eventually(|| {
             let found = self.json(arguments);
             check(&found).then_some(()).ok_or(format!("{arguments:?}: {found}"))

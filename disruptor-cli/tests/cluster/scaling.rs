@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use testkit::{free_port, until, within};
 
-use crate::common::errors;
+use crate::common::{Words, errors};
 use crate::rig::eventually;
 
 disruptor! {
@@ -77,10 +77,10 @@ fn wait_for_payments(client: &Client, payments: u64) {
     });
 }
 
-fn run(server: &Server, arguments: &[&str]) -> Result<String, String> {
+fn run(server: &Server, arguments: impl Words) -> Result<String, String> {
     let url = format!("http://{}", server.address());
     let mut command = Command::new(env!("CARGO_BIN_EXE_disruptor"));
-    let output = command.args(["--url", &url]).args(arguments).output().expect("the program");
+    let output = command.args(["--url", &url]).args(arguments.words()).output().expect("the program");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() { Ok(text) } else { Err(errors(&output)) }
 }
@@ -144,7 +144,7 @@ impl Cluster {
         client_of(&self.running[&node])
     }
 
-    fn run(&self, node: usize, arguments: &[&str]) -> String {
+    fn run(&self, node: usize, arguments: impl Words) -> String {
         eventually(|| run(&self.running[&node], arguments))
     }
 
@@ -231,11 +231,11 @@ fn replicas_move_under_load_and_every_server_takes_every_request() {
                     count + 1
                 })
             });
-            let refusal = run(&cluster.running[&0], &["cluster", "leave"]).expect_err("it has replicas");
+            let refusal = run(&cluster.running[&0], "cluster leave").expect_err("it has replicas");
             assert!(refusal.contains("rebalance --without n0"), "{refusal}");
             // The command continues a move that an interrupted one has begun.
             eventually(|| client.rebalance(&["n0".to_owned()]).map_err(|it| it.to_string()));
-            cluster.run(1, &["cluster", "rebalance", "--without", "n0"]);
+            cluster.run(1, "cluster rebalance --without n0");
             has_moved.store(true, Ordering::Relaxed);
             load.join().expect("all calls are answered")
         });
@@ -252,7 +252,7 @@ fn replicas_move_under_load_and_every_server_takes_every_request() {
 
         let backups = cluster.scratch.path().join("backups");
         cluster.run(0, &["backup", backups.to_str().expect("UTF-8")]);
-        cluster.run(0, &["cluster", "leave"]);
+        cluster.run(0, "cluster leave");
         let restored = cluster.scratch.path().join("restored");
         let [from, to] = [&backups, &restored].map(|it| it.to_str().expect("UTF-8"));
         let mut restore = Command::new(env!("CARGO_BIN_EXE_disruptor"));
@@ -283,10 +283,10 @@ fn streams_spread_and_route_to_each_other() {
         assert!(!cluster.has(0, "source"));
         assert!(create(copy_to("target", "source")).expect_err("a cycle").contains("cycle"));
         eventually(|| create(json!({"name": "target", "replicas": 3})));
-        cluster.run(0, &["event", "publish", "source", "7", "--id", "1"]);
-        cluster.run(2, &["cluster", "rebalance"]);
+        cluster.run(0, "event publish source 7 --id 1");
+        cluster.run(2, "cluster rebalance");
         until("the event arrives", || {
-            (0..6).all(|node| cluster.run(node, &["event", "read", "target", "--data"]) == "7\n")
+            (0..6).all(|node| cluster.run(node, "event read target --data") == "7\n")
         });
         let replicas =
             |node| ["bank-0", "bank-1", "source", "target"].iter().filter(|it| cluster.has(node, it)).count();
@@ -295,7 +295,7 @@ fn streams_spread_and_route_to_each_other() {
         assert!(members.iter().all(|it| it.leads.len() <= 1), "{members:?}");
 
         let outsider = (0..6).find(|node| !cluster.has(*node, "source")).expect("three have none");
-        cluster.run(outsider, &["pipeline", "delete", "source", "--yes"]);
+        cluster.run(outsider, "pipeline delete source --yes");
         until("it is deleted", || (0..6).all(|node| !cluster.has(node, "source")));
     });
 }
@@ -318,9 +318,8 @@ fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
         let stale = ["service", "query", "bank", "\"bank\"", "--key", "bank", "--stale"];
         until("they have copied all", || (3..5).all(|node| cluster.run(node, &stale).contains("-10")));
         assert!(cluster.voters(0).values().all(|it| *it == ["n0", "n1", "n2"]));
-        cluster.run(3, &["check"]);
-        let refusal =
-            run(&cluster.running[&3], &["cluster", "promote", "bank-0"]).expect_err("it has no vote");
+        cluster.run(3, "check");
+        let refusal = run(&cluster.running[&3], "cluster promote bank-0").expect_err("it has no vote");
         assert!(refusal.contains("remote standby"), "{refusal}");
 
         let lag = |client: Client| {
@@ -330,11 +329,9 @@ fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
 
         (0..3).for_each(|node| cluster.stop(node));
         until("the lag is measured", || lag(cluster.client(3)) >= 30.0);
-        until("the lag is reported", || {
-            cluster.run(3, &["alerts"]).contains("`n3` is more than 30 s behind")
-        });
+        until("the lag is reported", || cluster.run(3, "alerts").contains("`n3` is more than 30 s behind"));
         assert!(cluster.run(3, &stale).contains("-10"));
-        cluster.run(3, &["cluster", "recover", "--lost", "n0,n1,n2", "--yes"]);
+        cluster.run(3, "cluster recover --lost n0,n1,n2 --yes");
         until("the second site votes", || cluster.voters(4).values().all(|it| *it == ["n3", "n4"]));
         cluster.client(4).service("bank").call::<u64>(&payment(0)).expect("a reply");
         wait_for_payments(&cluster.client(3), 11);
@@ -359,15 +356,15 @@ fn a_server_keeps_its_site_and_what_never_crossed_the_link_is_moved_aside() {
         let file = cluster.scratch.path().join("early.json");
         fs::write(&file, r#"{"name": "early", "consistency": "async"}"#).expect("written");
         cluster.run(0, &["pipeline", "create", "--file", file.to_str().expect("UTF-8")]);
-        until("a standby is missed", || cluster.run(1, &["alerts"]).contains("has no remote standby"));
+        until("a standby is missed", || cluster.run(1, "alerts").contains("has no remote standby"));
         cluster.start(3);
-        until("it has joined", || !cluster.run(1, &["alerts"]).contains("has no remote standby"));
+        until("it has joined", || !cluster.run(1, "alerts").contains("has no remote standby"));
         let stale = ["service", "query", "bank", "--name", "total", "null", "--stale"];
         cluster.run(3, &stale);
-        cluster.run(3, &["check"]);
+        cluster.run(3, "check");
         drop(cluster.running.remove(&3));
         cluster.wait_for_port(3);
-        cluster.run(0, &["pipeline", "create", "late"]);
+        cluster.run(0, "pipeline create late");
         until("the first site has it", || (0..3).all(|node| cluster.has(node, "late")));
         (0..3).for_each(|node| cluster.stop(node));
 
@@ -378,10 +375,10 @@ fn a_server_keeps_its_site_and_what_never_crossed_the_link_is_moved_aside() {
         }
         cluster.second_site = 3;
         cluster.start(3);
-        cluster.run(3, &["cluster", "recover", "--lost", "n0,n1,n2", "--yes"]);
+        cluster.run(3, "cluster recover --lost n0,n1,n2 --yes");
         (0..3).for_each(|node| cluster.start(node));
         until("it is moved aside", || (0..3).all(|node| !cluster.has(node, "late")));
-        until("that is reported", || cluster.run(0, &["alerts"]).contains("late.aside"));
+        until("that is reported", || cluster.run(0, "alerts").contains("late.aside"));
         assert!(!cluster.voters(3).contains_key("late"));
     });
 }
@@ -396,10 +393,8 @@ fn a_pipeline_whose_servers_are_all_lost_is_shown_as_unavailable() {
         until("all servers vote", || cluster.client(6).rebalance_plan(&new).is_ok());
         (0..3).for_each(|node| cluster.stop(node));
 
-        until("it is unavailable", || {
-            cluster.run(6, &["pipeline", "list"]).matches("unavailable").count() == 4
-        });
-        let alerts = cluster.run(6, &["alerts"]);
+        until("it is unavailable", || cluster.run(6, "pipeline list").matches("unavailable").count() == 4);
+        let alerts = cluster.run(6, "alerts");
         assert!(alerts.lines().any(|it| it.starts_with("critical") && it.contains("bank-1")), "{alerts}");
         let metrics = cluster.client(6).metrics().expect("metrics");
         assert!(sum_of(&metrics, "disruptor_alerts{", "level=\"critical\"") >= 2.0, "{metrics}");

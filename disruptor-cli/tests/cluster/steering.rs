@@ -11,28 +11,28 @@ use crate::rig::Node;
 fn a_local_pipeline_becomes_replicated_and_others_of_its_name_stay() {
     within("a local pipeline becomes replicated", || {
         let [mut a, b, c] = Node::cluster(["a", "b", "c"]);
-        b.run(&["pipeline", "delete", "orders", "--yes"]);
-        a.run(&["event", "publish", "orders", "1"]);
-        c.run(&["event", "publish", "orders", "9"]);
-        let error = a.fail(&["pipeline", "create", "orders", "--consistency", "quorum"], 2);
+        b.run("pipeline delete orders --yes");
+        a.run("event publish orders 1");
+        c.run("event publish orders 9");
+        let error = a.fail("pipeline create orders --consistency quorum", 2);
         assert!(error.contains("another definition"), "{error}");
 
-        a.retry(&["cluster", "replicate", "orders"]);
-        a.run(&["event", "publish", "orders", "2"]);
+        a.retry("cluster replicate orders");
+        a.run("event publish orders 2");
         b.wait_for_events("orders", &["1", "2"]);
-        assert!(c.fail(&["cluster", "replicate", "orders"], 2).contains("already has"));
+        assert!(c.fail("cluster replicate orders", 2).contains("already has"));
         c.wait_for_alert("a local pipeline with the same name");
         // Restart the server. Its configuration still names `orders` as a local pipeline, but the pipeline
         // must stay replicated.
         a.kill();
         a.resume();
-        b.retry(&["cluster", "promote", "orders"]);
-        b.run(&["event", "publish", "orders", "3"]);
+        b.retry("cluster promote orders");
+        b.run("event publish orders 3");
         a.wait_for_events("orders", &["1", "2", "3"]);
 
-        b.run(&["pipeline", "delete", "orders", "--yes"]);
+        b.run("pipeline delete orders --yes");
         until("the replica is removed", || !a.path("orders").exists());
-        c.run(&["pipeline", "create", "other", "--consistency", "async"]);
+        c.run("pipeline create other --consistency async");
         assert_eq!(c.data("orders"), ["9"]);
     });
 }
@@ -45,29 +45,17 @@ fn an_edited_entry_that_cannot_take_effect_stops_the_start_in_a_cluster() {
         let refusal = |a: &Node, entry| {
             let mut config: Value = serde_json::from_slice(&fs::read(&file).expect("read")).expect("JSON");
             config["pipelines"][0] = entry;
-            let edited = file.with_file_name("edited.json");
+            let edited = a.file("edited.json");
             fs::write(&edited, config.to_string()).expect("written");
-            let (data, edited) = (a.path(""), edited.to_str().expect("UTF-8").to_owned());
-            a.fail(
-                &[
-                    "serve",
-                    "--bind",
-                    "127.0.0.1:0",
-                    "--data",
-                    data.to_str().expect("UTF-8"),
-                    "--config",
-                    &edited,
-                ],
-                2,
-            )
+            a.fail(&["serve", "--bind", "127.0.0.1:0", "--data", &a.file("data/"), "--config", &edited], 2)
         };
         a.kill();
         assert!(refusal(&a, json!({"name": "orders", "consistency": "quorum"})).contains("is local"));
         a.resume();
-        a.retry(&["cluster", "replicate", "orders"]);
-        let changed = file.with_file_name("changed.json");
+        a.retry("cluster replicate orders");
+        let changed = a.file("changed.json");
         fs::write(&changed, json!({"name": "orders", "retention": "9 d"}).to_string()).expect("written");
-        a.retry(&["pipeline", "apply", "--yes", changed.to_str().expect("UTF-8")]);
+        a.retry(&["pipeline", "apply", "--yes", &changed]);
         a.kill();
         assert!(refusal(&a, json!({"name": "orders", "retention": "8 d"})).contains("in another way too"));
         let local = json!({"name": "orders", "retention": "9 d", "consistency": "local"});
@@ -86,7 +74,7 @@ fn leaders_spread_except_those_that_were_promoted() {
             a.run(&["cluster", "promote", name]);
         }
         let b = Node::with("b", json!({"seeds": [a.address()]}));
-        b.wait(&["cluster", "members"], |members| {
+        b.wait("cluster members", |members| {
             members[0]["leads"] == json!(["p1", "p4"]) && members[1]["leads"] == json!(["p2", "p3"])
         });
     });
@@ -102,7 +90,7 @@ fn a_server_that_cannot_host_a_pipeline_says_why_and_recovers() {
         b.wait_for_problem("can't run the pipeline: cannot write");
 
         fs::remove_dir(obstacle).expect("removed");
-        b.retry(&["cluster", "promote", "trades"]);
+        b.retry("cluster promote trades");
         b.wait_for_events("trades", &["1"]);
     });
 }
@@ -115,11 +103,11 @@ fn resolve_goes_on_without_a_server_that_is_lost() {
         b.wait_for_events("trades", &["1"]);
         drop(a);
 
-        b.retry(&["cluster", "resolve", "trades", "--yes"]);
-        b.run(&["event", "publish", "trades", "2"]);
+        b.retry("cluster resolve trades --yes");
+        b.run("event publish trades 2");
         assert_eq!(b.data("trades"), ["1", "2"]);
-        b.fail(&["cluster", "resolve", "orders", "--yes"], 5);
-        b.fail(&["cluster", "resolve", "trades"], 2);
+        b.fail("cluster resolve orders --yes", 5);
+        b.fail("cluster resolve trades", 2);
     });
 }
 
@@ -131,7 +119,7 @@ fn a_server_that_was_away_follows_a_deletion_and_a_new_pipeline_of_that_name() {
         a.wait_for_three_voters();
         b.wait_for_events("trades", &["1"]);
         b.kill();
-        a.retry(&["pipeline", "delete", "trades", "--yes"]);
+        a.retry("pipeline delete trades --yes");
         a.create("trades", "2");
 
         b.resume();
@@ -156,7 +144,7 @@ fn a_replica_that_was_stopped_for_a_deletion_opens_only_if_the_list_still_has_it
         b.wait_for_text("/api/v1/cluster", "/pipelines", "plain");
         b.wait_for_text("/api/v1/alerts", "", "its replica isn't open yet");
         a.resume();
-        b.retry(&["cluster", "promote", "marked"]);
+        b.retry("cluster promote marked");
         b.wait_for_events("marked", &["1"]);
     });
 }

@@ -23,11 +23,11 @@ fn a_full_disk_and_a_kill_leave_the_previous_backup_usable() {
     let backups = path.to_str().expect("UTF-8");
     assert!(server.fail(&["verify", backups], 1).contains("cannot open"));
     assert!(server.fail(&["backup", backups, "oders"], 5).contains("`orders`"));
-    server.run(&["event", "publish", "orders", "1"]);
+    server.run("event publish orders 1");
     assert!(server.run(&["backup", backups]).contains("orders"));
     let before = size(&path.join("data"));
     let large = format!("[\"{}\"]\n", "x".repeat(100_000)).repeat(5);
-    assert!(server.feed(&["event", "publish", "orders", "--file", "-"], large.as_bytes()).status.success());
+    assert!(server.feed("event publish orders --file -", large.as_bytes()).status.success());
 
     // A write beyond this limit kills the process. If the signal is ignored, the write fails instead.
     let limited = |setup: &str| {
@@ -43,12 +43,11 @@ fn a_full_disk_and_a_kill_leave_the_previous_backup_usable() {
     assert_eq!(size(&path.join("data")), before);
 
     server.run(&["backup", backups]);
-    let listed: Value =
-        serde_json::from_str(&server.run(&["backup", backups, "--list", "-o", "json"])).expect("JSON");
+    let listed = server.run_json(&["backup", backups, "--list"]);
     assert!(listed[1]["backup"] == 2 && listed[2].is_null(), "{listed}");
     assert!(server.fail(&["restore", backups], 2).contains("never replaces"));
     for (number, events) in [("1", 1), ("2", 6)] {
-        server.run(&["pipeline", "delete", "orders", "--yes"]);
+        server.run("pipeline delete orders --yes");
         server.run(&["restore", backups, "orders", "--backup", number]);
         assert_eq!(server.data("orders").len(), events);
     }
@@ -110,10 +109,8 @@ fn a_busy_service_is_restored_with_its_snapshot_its_replies_and_each_output_once
 
 #[test]
 fn a_restored_webhook_waits_for_the_operator() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (config, backups) = (scratch.path().join("config.json"), scratch.path().join("backups"));
-    std::fs::write(&config, r#"{"allow": {"targets": ["127.0.0.1"]}}"#).expect("written");
-    let (server, backups) = (Server::configured(scratch, &config), backups.to_string_lossy());
+    let server = Server::with_config("config.json", r#"{"allow": {"targets": ["127.0.0.1"]}}"#);
+    let backups = server.file("backups");
     let client = Client::new(&server.url).expect("an address");
     let stages = [("mail", r#"{"http": {"url": "http://127.0.0.1:9"}}"#), ("checked", r#"{"filter": "."}"#)];
     for (name, stage) in stages {
@@ -131,10 +128,10 @@ fn a_restored_webhook_waits_for_the_operator() {
 #[test]
 fn a_restored_definition_does_not_override_the_configuration() {
     let server = Server::start();
-    let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
+    let path = |name: &str| server.file(name);
     server.run(&["backup", &path("backups")]);
     let restore = ["restore", &path("backups"), "--data", &path("restored"), "--stopped"];
-    let notes = errors(&server.command(&restore).output().expect("the program"));
+    let notes = errors(&server.output(&restore));
     assert!(notes.contains("wait for `disruptor pipeline start orders`"), "{notes}");
 
     let config = r#"{"pipelines": [{"name": "orders", "stages": {"check": {"filter": "true"}}}]}"#;

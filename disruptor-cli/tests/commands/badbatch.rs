@@ -22,12 +22,12 @@ fn config(command: &str, text: &str) -> Output {
 #[test]
 fn the_commands_of_badbatch_work() {
     let server = Server::start();
-    let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
-    server.run(&["disruptor", "create", "ticks", "-s", "64", "--wait-strategy", "Lite-Blocking"]);
-    let shown = server.run(&["-f", "json", "disruptor", "show", "ticks"]);
+    let path = |name: &str| server.file(name);
+    server.run("disruptor create ticks -s 64 --wait-strategy Lite-Blocking");
+    let shown = server.run("-f json disruptor show ticks");
     assert!(shown.contains(r#""wait_strategy":"lite_blocking""#), "{shown}");
     server.run(&["event", "batch", "ticks", "[\n1,\n2\n]"]);
-    let published = server.feed(&["event", "publish", "ticks", "3", "-m", "a=b"], b"");
+    let published = server.feed("event publish ticks 3 -m a=b", b"");
     assert!(errors(&published).contains("warning: `-m` has no effect"), "{published:?}");
     assert_eq!(server.data("ticks"), ["1", "2", "3"]);
     server.run(&["monitor", "export", &path("metrics")]);
@@ -38,7 +38,7 @@ fn the_commands_of_badbatch_work() {
         server.run(&["config", "validate", &path(name)]);
     }
     assert!(server.fail(&["config", "example", &path("example.toml")], 2).contains("cannot create"));
-    assert!(!server.run(&["monitor", "--help"]).contains("export"));
+    assert!(!server.run("monitor --help").contains("export"));
 
     let checked = config("validate", "defaults:\n  buffer_size: 64\n  batch_size: 5\n");
     assert!(checked.status.success() && errors(&checked).contains("server.yaml:3:"), "{checked:?}");
@@ -46,10 +46,7 @@ fn the_commands_of_badbatch_work() {
 
 #[test]
 fn the_defaults_of_badbatch_apply_to_pipelines_that_clients_create() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let path = directory.path().join("server.yaml");
-    fs::write(&path, "defaults:\n  buffer_size: 64\n").expect("written");
-    let server = Server::configured(directory, &path);
+    let server = Server::with_config("server.yaml", "defaults:\n  buffer_size: 64\n");
     for (arguments, size) in [(&["ticks"][..], 64), (&["quotes", "--size", "128"], 128)] {
         server.run(&[&["pipeline", "create"], arguments].concat());
         let shown = server.run(&["-f", "json", "disruptor", "show", arguments[0]]);

@@ -74,7 +74,7 @@ fn process_1_collects_the_orphans_of_a_stage_and_stops_in_order() {
     let arguments = ["--config", config.to_str().expect("UTF-8")];
     let (process, url) = serve_with(command, directory.path(), "127.0.0.1:0", &arguments);
     let mut server = Server { process, url, directory };
-    server.run(&["event", "publish", "pay", "1", "--until", "pay"]);
+    server.run("event publish pay 1 --until pay");
     until("only the stage's program is left", || children(&first_process(&server.process)).len() == 1);
     assert_eq!(terminate(&mut server.process), Some(0));
 }
@@ -87,19 +87,19 @@ fn a_pipeline_and_a_group_from_an_image_can_be_deleted() {
     let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 256 << 20) else { return };
     let (process, url) = serve(&disk.0, "127.0.0.1:0", &[]);
     let mut server = Server { process, url, directory: tempfile::tempdir().expect("a directory") };
-    server.run(&["pipeline", "create", "demo"]);
-    server.run(&["event", "publish", "demo", "1"]);
-    server.run(&["group", "create", "orders", "workers"]);
+    server.run("pipeline create demo");
+    server.run("event publish demo 1");
+    server.run("group create orders workers");
     stop(&mut server);
 
     let mount = "mv data lower && mkdir data upper work && mount -t overlay none data \
                  -o lowerdir=lower,upperdir=upper,workdir=work,redirect_dir=off && exec \"$0\" \"$@\"";
     command.args(["sh", "-c", mount, PROGRAM]).current_dir(&disk.0);
     (server.process, server.url) = serve_with(command, &disk.0, "127.0.0.1:0", &[]);
-    server.run(&["group", "delete", "orders", "workers", "--yes"]);
-    server.run(&["pipeline", "delete", "demo", "--yes"]);
+    server.run("group delete orders workers --yes");
+    server.run("pipeline delete demo --yes");
     assert_eq!(get(server.address(), "/health").status, 200);
-    server.run(&["pipeline", "create", "demo"]);
+    server.run("pipeline create demo");
     assert!(server.data("demo").is_empty());
 }
 
@@ -107,7 +107,7 @@ fn a_pipeline_and_a_group_from_an_image_can_be_deleted() {
 fn a_server_is_ready_with_a_failed_pipeline_but_not_without_a_majority() {
     let [mut a, mut b, mut c] = start_cluster();
     let is_ready = |server: &Server| get(server.address(), "/health/ready").status == 200;
-    a.run(&["pipeline", "create", "own", "--consistency", "local"]);
+    a.run("pipeline create own --consistency local");
     stop(&mut a);
     fs::write(a.directory.path().join("data/own/pipeline.json"), "damaged").expect("written");
     start_again(&mut a);

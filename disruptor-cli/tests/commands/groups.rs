@@ -23,19 +23,19 @@ fn a_shell_script_can_work_in_a_group() {
     for (command, more) in [("extend", &["1"][..]), ("nack", &["1", "--delay", "1h"]), ("reject", &["2"])] {
         assert_eq!(group(command, &[more, &["--lease", &lease]].concat())["accepted"], 1, "{command}");
     }
-    let list = server.run(&["group", "list", "orders"]);
+    let list = server.run("group list orders");
     assert!(
         list.lines().last().expect("a row").split_whitespace().eq(["work", "1", "1", "0", "1", "0", "1"])
     );
-    assert!(server.run(&["event", "dead", "orders"]).contains("group:work"));
-    server.run(&["event", "retry", "orders", "--all", "--group", "work"]);
+    assert!(server.run("event dead orders").contains("group:work"));
+    server.run("event retry orders --all --group work");
     let pulled = group("pull", &[]);
     assert_eq!(pulled["events"][0]["sequence"], 2);
     assert_eq!(group("nack", &["2", "--lease", &pulled["lease"].to_string()])["accepted"], 1);
     assert_eq!(group("pull", &["--wait", "5min"])["events"][0]["attempt"], 2);
     assert_eq!(group("rewind", &["first", "--yes"])["lag"], 3);
     assert_eq!(group("get", &[])["position"], 0);
-    server.run(&["group", "delete", "orders", "work", "--yes"]);
-    let gone = server.command(&["group", "pull", "orders", "work"]).output().expect("the program");
+    server.run("group delete orders work --yes");
+    let gone = server.output("group pull orders work");
     assert!(gone.status.code() == Some(5) && errors(&gone).contains("disruptor group create"), "{gone:?}");
 }

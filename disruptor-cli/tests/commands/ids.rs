@@ -10,13 +10,12 @@ use serde_json::Value;
 
 use crate::common::{Server, errors, serve};
 
-fn numbers(count: u32) -> String {
+pub(crate) fn numbers(count: u32) -> String {
     (0..count).map(|number| format!("{number}\n")).collect()
 }
 
 fn count(server: &Server) -> Value {
-    let details = server.run(&["pipeline", "get", "orders", "-o", "json"]);
-    serde_json::from_str::<Value>(&details).expect("JSON")["next"].clone()
+    server.run_json("pipeline get orders")["next"].take()
 }
 
 #[test]
@@ -34,10 +33,10 @@ fn an_id_names_one_input_and_never_another() {
         let refused = errors(&publish("day", &other));
         assert!(refused.contains("was used for other events"), "{refused}");
     }
-    server.run(&["event", "publish", "orders", "--id", "day-1", "10000"]);
-    server.run(&["event", "publish", "orders", "--id", "day-1-1", "2"]);
-    server.run(&["event", "publish", "orders", "--id", "pair", "1", "2"]);
-    server.run(&["event", "publish", "orders", "--id", "pair-1", "2"]);
+    server.run("event publish orders --id day-1 10000");
+    server.run("event publish orders --id day-1-1 2");
+    server.run("event publish orders --id pair 1 2");
+    server.run("event publish orders --id pair-1 2");
     assert_eq!(count(&server), 20_005);
 }
 
@@ -45,14 +44,14 @@ fn an_id_names_one_input_and_never_another() {
 #[ignore = "a stress run"]
 fn an_input_longer_than_the_window_of_ids_is_never_published_twice() {
     let mut server = Server::start();
-    let file = server.directory.path().join("day.ndjson");
+    let file = server.file("day.ndjson");
     std::fs::write(&file, numbers(110_000)).expect("written");
-    let command = ["event", "batch", "orders", file.to_str().expect("UTF-8"), "--id", "day"];
+    let command = ["event", "batch", "orders", &file, "--id", "day"];
     server.run(&command);
     assert!(server.run(&command).contains("DUPLICATE"));
     server.process.kill();
-    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
-    let refused = errors(&server.command(&command).output().expect("the program"));
+    server.serve_again(&[]);
+    let refused = errors(&server.output(&command));
     assert!(refused.contains("all events of the original request are stored"), "{refused}");
     assert_eq!(count(&server), 110_000);
 }
@@ -60,12 +59,12 @@ fn an_input_longer_than_the_window_of_ids_is_never_published_twice() {
 #[test]
 fn a_follower_fails_when_its_pipeline_is_deleted() {
     let server = Server::start();
-    server.run(&["event", "publish", "orders", "1"]);
-    let mut follow = server.command(&["event", "read", "orders", "--data", "--follow"]);
+    server.run("event publish orders 1");
+    let mut follow = server.command("event read orders --data --follow");
     let mut follow = follow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program");
     let mut lines = BufReader::new(follow.stdout.take().expect("its output")).lines();
     assert_eq!(lines.next().expect("a line").expect("UTF-8"), "1");
-    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    server.run("pipeline delete orders --yes");
     let output = follow.wait_with_output().expect("it ends");
     assert!(!output.status.success() && errors(&output).contains("deleted"), "{}", errors(&output));
 }
@@ -73,23 +72,20 @@ fn a_follower_fails_when_its_pipeline_is_deleted() {
 #[test]
 fn a_client_that_reconnects_notices_that_its_pipeline_was_replaced() {
     let mut server = Server::start();
-    server.run(&["event", "publish", "orders", "1"]);
+    server.run("event publish orders 1");
     let orders = Client::new(&server.url).expect("an address").pipeline("orders");
     let mut events = orders.read().follow().events::<u32>();
     assert_eq!(events.next().expect("an event").expect("read").data, 1);
     server.process.kill();
     server.process = serve(&server.directory.path().join("other"), &server.url, &[]).0;
-    server.run(&["event", "publish", "orders", "7", "8"]);
+    server.run("event publish orders 7 8");
     assert_eq!(events.next().expect("an error").expect_err("no event").status(), Some(410));
 }
 
 #[test]
 fn events_from_arguments_wait_for_a_rate_limit_and_a_failure_counts_those_before_it() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let config = directory.path().join("config.toml");
-    std::fs::write(&config, "server.limits.requests_per_second = 3\n").expect("written");
-    let server = Server::configured(directory, &config);
-    let refused = server.fail(&["event", "publish", "orders", "1", "2", "3", "4", "5", "{]"], 2);
+    let server = Server::with_config("config.toml", "server.limits.requests_per_second = 3\n");
+    let refused = server.fail("event publish orders 1 2 3 4 5 {]", 2);
     assert!(refused.contains("5 events"), "{refused}");
     assert_eq!(server.data("orders"), ["1", "2", "3", "4", "5"]);
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use crate::common::{PROGRAM, Server, errors, serve};
+use crate::common::{PROGRAM, Server, errors, outcome};
 use disruptor_engine::{AgentOptions, Engine};
 use disruptor_server::{Role, Token};
 use serde_json::{Value, json};
@@ -23,6 +23,14 @@ stages.check.filter = ".quantity > 5"
 name = "ticks"
 "#;
 
+/// Starts a server with one token, and returns what `config token` has printed about it.
+pub(crate) fn start_with_token(role: &str) -> (Server, Value) {
+    let token = Command::new(PROGRAM).args(["config", "token", "ops", "--role", role, "-o", "json"]).output();
+    let token: Value = serde_json::from_slice(&token.expect("the program").stdout).expect("JSON");
+    let config = json!({"server": {"tokens": [token["entry"]]}});
+    (Server::with_config("disruptor.json", config.to_string()), token)
+}
+
 /// The events that the test files below contain.
 const EVENTS: [&str; 2] =
     [r#"{"side":"sell","quantity":5,"price":1.5}"#, r#"{"side":"buy","quantity":7,"price":null}"#];
@@ -31,10 +39,9 @@ const EVENTS: [&str; 2] =
 fn definitions_are_compared_with_a_file_and_applied_without_losing_events() {
     let server = Server::start();
     server.run(&["event", "publish", "orders", r#"{"quantity":7}"#]);
-    let path = server.directory.path().join("pipelines.toml");
-    let file = path.to_str().expect("UTF-8");
-    fs::write(&path, DEFINITIONS).expect("written");
-    let diff = server.command(&["pipeline", "diff", file]).output().expect("the program");
+    let file = &server.file("pipelines.toml");
+    fs::write(file, DEFINITIONS).expect("written");
+    let diff = server.output(&["pipeline", "diff", file]);
     assert_eq!(diff.status.code(), Some(1));
     let expected = "\
 PIPELINE  SETTING              SERVER   FILE
@@ -51,15 +58,15 @@ ticks                          missing  new
 
     // This definition drops the stage of `orders`, and omits the pipeline `ticks`.
     let small = br#"{"name": "orders"}"#;
-    let asked = server.feed(&["pipeline", "apply", "-"], small);
+    let asked = server.feed("pipeline apply -", small);
     assert!(
         asked.status.code() == Some(2) && errors(&asked).contains("removes `check` from `orders`"),
         "{asked:?}"
     );
-    assert!(server.feed(&["pipeline", "apply", "-", "--prune", "--yes"], small).status.success());
-    assert_eq!(server.run(&["pipeline", "list"]), "NAME    STATE    EVENTS\norders  running  1\n");
+    assert!(server.feed("pipeline apply - --prune --yes", small).status.success());
+    assert_eq!(server.run("pipeline list"), "NAME    STATE    EVENTS\norders  running  1\n");
 
-    fs::write(&path, DEFINITIONS.replace("quantity > 5", "quantity >")).expect("written");
+    fs::write(file, DEFINITIONS.replace("quantity > 5", "quantity >")).expect("written");
     let error = server.fail(&["pipeline", "apply", file], 2);
     assert!(error.contains("pipelines.toml:7:"), "{error}");
 }
@@ -80,9 +87,9 @@ fn tables_and_other_files_become_the_same_events_however_they_were_saved() {
     for (file_name, bytes) in forms {
         let name = file_name.split('.').next().expect("a stem");
         server.run(&["pipeline", "create", name]);
-        let file = server.directory.path().join(file_name);
+        let file = server.file(file_name);
         fs::write(&file, bytes).expect("written");
-        server.run(&["event", "batch", name, file.to_str().expect("UTF-8")]);
+        server.run(&["event", "batch", name, &file]);
         assert_eq!(server.data(name), EVENTS, "{name}");
     }
     let piped = ["event", "batch", "orders", "-", "--format", "csv"];
@@ -97,13 +104,7 @@ fn tables_and_other_files_become_the_same_events_however_they_were_saved() {
 
 #[test]
 fn a_token_is_checked_stored_and_used_for_its_server_only() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let token =
-        Command::new(PROGRAM).args(["config", "token", "ops", "--role", "admin", "-o", "json"]).output();
-    let token: Value = serde_json::from_slice(&token.expect("the program").stdout).expect("JSON");
-    let file = directory.path().join("disruptor.json");
-    fs::write(&file, format!(r#"{{"server": {{"tokens": [{}]}}}}"#, token["entry"])).expect("written");
-    let server = Server::configured(directory, &file);
+    let (server, token) = start_with_token("admin");
     let run = |arguments: &[&str], input: &str| {
         let mut command = server.command(arguments);
         command
@@ -115,7 +116,7 @@ fn a_token_is_checked_stored_and_used_for_its_server_only() {
         // The CLI may exit before it reads its input.
         let _ = std::io::Write::write_all(&mut process.stdin.take().expect("its input"), input.as_bytes());
         let output = process.wait_with_output().expect("its output");
-        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(&output))
+        outcome(&output)
     };
     let wrong = run(&["login", &server.url, "--name", "prod"], "hunter2\n");
     assert!(wrong.0 == Some(4) && wrong.1.contains("doesn't know this token"), "{wrong:?}");
@@ -146,24 +147,24 @@ fn a_token_is_checked_stored_and_used_for_its_server_only() {
 fn monitors_print_a_line_for_each_look() {
     let server = Server::start();
     let definition = br#"{"name": "sums", "stages": {"check": {"filter": ".n > 0"}}}"#;
-    assert!(server.feed(&["pipeline", "create", "--file", "-"], definition).status.success());
+    server.define(definition);
     server.run(&["event", "publish", "sums", r#"{"n":1}"#, "--until", "check"]);
-    let system = server.run(&["monitor", "system", "-n", "2", "--interval", "0.1"]);
+    let system = server.run("monitor system -n 2 --interval 0.1");
     assert!(
         system.starts_with("TIME ") && system.contains("EVENTS/S") && system.lines().count() == 3,
         "{system}"
     );
-    let stages = server.run(&["monitor", "pipeline", "sums", "-n", "1", "--interval", "0.1", "-o", "json"]);
+    let stages = server.run("monitor pipeline sums -n 1 --interval 0.1 -o json");
     let stages: Vec<Value> = stages.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert_eq!((stages.len(), &stages[1]["stage"], &stages[1]["backlog"]), (2, &"check".into(), &0.into()));
-    server.run(&["pipeline", "stop", "sums"]);
-    let changes = server.run(&["monitor", "watch", "-n", "2", "--interval", "0.1"]);
+    server.run("pipeline stop sums");
+    let changes = server.run("monitor watch -n 2 --interval 0.1");
     assert!(changes.lines().count() == 2 && changes.contains("stopped      sums"), "{changes}");
-    assert!(server.fail(&["monitor", "pipeline", "sms"], 5).contains("`sums`"));
+    assert!(server.fail("monitor pipeline sms", 5).contains("`sums`"));
 
-    assert!(server.run(&["pipeline", "health", "orders"]).contains("true"));
-    assert!(server.fail(&["pipeline", "health", "sums"], 1).contains("doesn't work"));
-    assert!(server.run(&["pipeline", "metrics", "sums"]).contains("disruptor_stage_lag"));
+    assert!(server.run("pipeline health orders").contains("true"));
+    assert!(server.fail("pipeline health sums", 1).contains("doesn't work"));
+    assert!(server.run("pipeline metrics sums").contains("disruptor_stage_lag"));
 }
 
 #[test]
@@ -171,7 +172,7 @@ fn a_support_bundle_has_states_and_settings_but_no_secrets() {
     let server = Server::start();
     // Digits alone may occur in a metric, such as the free bytes of the disk.
     server.run(&["event", "publish", "orders", r#"{"card":"4111-1111"}"#]);
-    let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
+    let path = |name: &str| server.file(name);
     fs::write(
         path("server.toml"),
         "[[server.tokens]]\nname = 'ci'\nrole = 'read'\nsha256 = '".to_owned() + &"ab".repeat(32) + "'\n",
@@ -212,7 +213,7 @@ fn agents_of_another_program_are_listed_and_restarted() {
         let url = server.address().to_string();
         let output =
             Command::new(PROGRAM).args(arguments).args(["--url", &url]).output().expect("the program");
-        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(&output))
+        outcome(&output)
     };
     let listed = run(&["agent", "list"]).1;
     assert!(listed.lines().nth(1).is_some_and(|line| line.starts_with("risk  running")), "{listed}");
@@ -224,10 +225,10 @@ fn agents_of_another_program_are_listed_and_restarted() {
 #[test]
 fn settings_of_a_server_are_shown_with_their_lines() {
     let server = Server::start();
-    let path = server.directory.path().join("server.toml");
+    let path = server.file("server.toml");
     fs::write(&path, "[server.limits]\nconnections = 5\n").expect("written");
-    let shown = server.run(&["config", "show", path.to_str().expect("UTF-8"), "--origin", "-o", "json"]);
-    let shown: Vec<Value> = serde_json::from_str(&shown).expect("JSON");
+    let shown = server.run_json(&["config", "show", &path, "--origin"]);
+    let shown = shown.as_array().expect("a list");
     let of = |name: &str| shown.iter().find(|row| row["setting"] == name).expect(name).clone();
     assert_eq!(of("server.limits.connections")["value"], 5);
     assert!(
@@ -240,24 +241,21 @@ fn settings_of_a_server_are_shown_with_their_lines() {
 
 #[test]
 fn a_scoped_token_sees_only_its_pipelines_and_creates_tickets() {
-    let directory = tempfile::tempdir().expect("a directory");
     let generate = |pattern| {
         let arguments = ["config", "token", "shop", "--pipeline", pattern, "-o", "json"];
         Command::new(PROGRAM).args(arguments).output().expect("the program")
     };
     assert!(errors(&generate("*-eu")).contains("neither a pipeline's name nor a prefix"));
     let token: Value = serde_json::from_slice(&generate("ord*").stdout).expect("JSON");
-    let file = directory.path().join("disruptor.json");
     let config = json!({"server": {"tokens": [token["entry"]]}, "pipelines": [{"name": "audit"}]});
-    fs::write(&file, config.to_string()).expect("written");
-    let server = Server::configured(directory, &file);
+    let server = Server::with_config("disruptor.json", config.to_string());
     let run = |arguments: &[&str]| {
         let output = server
             .command(arguments)
             .env("DISRUPTOR_TOKEN", token["token"].as_str().expect("a text"))
             .output();
         let output = output.expect("the program");
-        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(&output))
+        outcome(&output)
     };
     for command in
         [&["pipeline", "list"][..], &["check"], &["alerts"], &["history"], &["monitor", "system", "-n", "1"]]
@@ -273,10 +271,7 @@ fn a_scoped_token_sees_only_its_pipelines_and_creates_tickets() {
 
 #[test]
 fn apply_reports_a_new_secret_and_diff_says_that_it_cannot_see_one() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let config = directory.path().join("server.yaml");
-    fs::write(&config, "allow: {targets: ['127.0.0.1:1']}").expect("written");
-    let server = Server::configured(directory, &config);
+    let server = Server::with_config("server.yaml", "allow: {targets: ['127.0.0.1:1']}");
     let run = |command: &str, secret: &str| {
         let stage = format!("{{http: {{url: 'http://127.0.0.1:1', headers: {{authorization: {secret}}}}}}}");
         server.feed(&["pipeline", command, "-"], format!("name: orders\nstages: {{a: {stage}}}").as_bytes())
@@ -291,14 +286,14 @@ fn apply_reports_a_new_secret_and_diff_says_that_it_cannot_see_one() {
 #[test]
 fn only_the_owner_can_enter_a_new_or_an_old_pipeline() {
     let mut server = Server::start();
-    server.run(&["event", "publish", "orders", "1"]);
+    server.run("event publish orders 1");
     let data = server.directory.path().join("data");
     let mode = |path: &str| fs::metadata(data.join(path)).expect("it exists").permissions().mode() & 0o777;
     assert_eq!(["", "orders", "orders/stream/journal"].map(mode), [0o700; 3]);
 
     server.process.kill();
     fs::set_permissions(data.join("orders"), PermissionsExt::from_mode(0o755)).expect("changed");
-    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
+    server.serve_again(&[]);
     assert_eq!(server.data("orders"), ["1"]);
     assert_eq!(mode("orders"), 0o700);
 }
@@ -306,22 +301,22 @@ fn only_the_owner_can_enter_a_new_or_an_old_pipeline() {
 #[test]
 fn a_pipeline_without_its_stream_is_unavailable_until_that_is_back() {
     let mut server = Server::start();
-    server.run(&["event", "publish", "orders", "1"]);
+    server.run("event publish orders 1");
     server.process.kill();
     let [stream, aside] = ["data/orders/stream", "aside"].map(|path| server.directory.path().join(path));
     fs::rename(&stream, &aside).expect("moved");
-    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
-    let error = server.fail(&["event", "publish", "orders", "2"], 3);
+    server.serve_again(&[]);
+    let error = server.fail("event publish orders 2", 3);
     assert!(error.contains("journal is missing"), "{error}");
     server.process.kill();
     fs::create_dir_all(stream.join("journal")).expect("created");
-    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &[]);
-    assert!(server.fail(&["event", "publish", "orders", "2"], 3).contains("missing or empty"));
+    server.serve_again(&[]);
+    assert!(server.fail("event publish orders 2", 3).contains("missing or empty"));
 
     fs::remove_dir_all(&stream).expect("removed");
     fs::rename(&aside, &stream).expect("moved");
     server.process.signal("HUP");
-    crate::peers::retry(&server, &["event", "publish", "orders", "2"]);
+    crate::peers::retry(&server, "event publish orders 2");
     assert_eq!(server.data("orders"), ["1", "2"]);
 }
 
@@ -370,17 +365,17 @@ fn neither_a_bundle_nor_a_reader_sees_the_key_in_a_url() {
 #[test]
 fn a_pipeline_without_its_directory_starts_over_only_after_a_deletion() {
     let mut server = Server::start();
-    server.run(&["event", "publish", "orders", "1"]);
+    server.run("event publish orders 1");
     server.process.kill();
     std::fs::remove_dir_all(server.directory.path().join("data/orders")).expect("removed");
     std::fs::create_dir(server.directory.path().join("data/orders")).expect("created");
-    (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
-    let error = server.fail(&["event", "publish", "orders", "2"], 3);
+    server.serve_again(&[]);
+    let error = server.fail("event publish orders 2", 3);
     assert!(error.contains("orders is missing"), "{error}");
 
-    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    server.run("pipeline delete orders --yes");
     server.process.kill();
-    (server.process, server.url) = crate::common::serve(server.directory.path(), "127.0.0.1:0", &[]);
-    server.run(&["event", "publish", "orders", "2"]);
+    server.serve_again(&[]);
+    server.run("event publish orders 2");
     assert_eq!(server.data("orders"), ["2"]);
 }

@@ -20,18 +20,22 @@ pub(crate) fn request(server: &Server, method: &str, path: &str, body: &str) -> 
     call(server.address(), &format!("{method} /api/v1/disruptor{path}"), &[JSON], body.as_bytes())
 }
 
+pub(crate) fn create(server: &Server, definition: &str) {
+    until("the pipeline to exist", || request(server, "POST", "", definition).status < 300);
+}
+
 pub(crate) fn create_replicated(server: &Server, name: &str) {
     let definition = json!({"name": name, "consistency": "quorum"}).to_string();
-    until("the pipeline to exist", || request(server, "POST", "", &definition).status < 300);
+    create(server, &definition);
     retry(server, &["event", "publish", name, "1", "--id", "first"]);
 }
 
 /// Backs up a replicated pipeline `trades` with one event, and deletes it. Returns the backup's path.
 fn back_up_and_delete(server: &Server) -> String {
-    let backups = server.directory.path().join("backups").to_str().expect("UTF-8").to_owned();
+    let backups = server.file("backups");
     create_replicated(server, "trades");
     server.run(&["backup", &backups, "trades"]);
-    server.run(&["pipeline", "delete", "trades", "--yes"]);
+    server.run("pipeline delete trades --yes");
     backups
 }
 
@@ -58,7 +62,7 @@ fn busy_servers_take_no_event_for_a_deleted_pipeline() {
     within("a deletion on busy servers", || {
         let [a, b, c] = start_cluster();
         create_replicated(&a, "trades");
-        retry(&b, &["cluster", "promote", "trades"]);
+        retry(&b, "cluster promote trades");
         while_busy(&[&b, &c], || {
             request(&a, "DELETE", "/trades", "").expect(204);
             for server in [&b, &c] {
@@ -116,8 +120,8 @@ fn a_local_pipeline_that_has_lost_its_definition_keeps_its_name() {
         stop(&mut b);
         fs::remove_file(data(&b).join("trades/pipeline.json")).expect("removed");
         start_again(&mut b);
-        retry(&a, &["cluster", "promote", "orders"]);
-        retry(&b, &["cluster", "promote", "orders"]);
+        retry(&a, "cluster promote orders");
+        retry(&b, "cluster promote orders");
         let definition = json!({"name": "trades", "consistency": "quorum"}).to_string();
         until("the creation to be refused", || {
             let status = request(&a, "POST", "", &definition).status;
@@ -130,7 +134,7 @@ fn a_local_pipeline_that_has_lost_its_definition_keeps_its_name() {
 #[test]
 fn a_restore_into_a_directory_does_not_skip_a_stray_entry() {
     let server = Server::start();
-    let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
+    let path = |name: &str| server.file(name);
     server.run(&["backup", &path("backups")]);
     fs::create_dir_all(path("other/orders/stream/consumers")).expect("created");
     let error = server.fail(&["restore", &path("backups"), "--data", &path("other"), "--skip-existing"], 1);
@@ -140,12 +144,10 @@ fn a_restore_into_a_directory_does_not_skip_a_stray_entry() {
 #[test]
 fn a_restore_warns_if_it_skips_a_pipeline_that_ends_before_its_backup() {
     let original = Server::start();
-    let backups = original.directory.path().join("backups").to_str().expect("UTF-8").to_owned();
-    original.run(&["event", "publish", "orders", "1"]);
+    let backups = original.file("backups");
+    original.run("event publish orders 1");
     original.run(&["backup", &backups]);
-    let restore = |server: &Server| {
-        errors(&server.command(&["restore", &backups, "--skip-existing"]).output().expect("it runs"))
-    };
+    let restore = |server: &Server| errors(&server.output(&["restore", &backups, "--skip-existing"]));
     let on_empty = restore(&Server::start());
     assert!(on_empty.contains("`orders` ends at 0, but its backup ends at 1"), "{on_empty}");
     let on_original = restore(&original);

@@ -9,7 +9,7 @@ use disruptor_service::{To, disruptor, state_as_json};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::common::{PROGRAM, errors};
+use crate::common::{PROGRAM, outcome};
 
 disruptor! {
     struct Counter;
@@ -55,7 +55,7 @@ fn run_cli(server: &Server, home: &Path, line: &str) -> (Option<i32>, String) {
     command.args(["--url", &server.address().to_string()]).args(line.split(' '));
     command.env("XDG_CONFIG_HOME", home).env_remove("DISRUPTOR_TOKEN").env_remove("DISRUPTOR_CONTEXT");
     let output = command.output().expect("the program");
-    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(&output))
+    outcome(&output)
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn a_condition_fails_if_a_restore_has_given_its_sequence_to_another_event() {
     server.run(&["backup", &backups]);
     append(&writer, Expect::Last(0)).expect("published");
     let lost = reader.read().from(1).page::<u32>().expect("a page").events.remove(0);
-    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    server.run("pipeline delete orders --yes");
     server.run(&["restore", &backups]);
     append(&client.pipeline("orders"), Expect::Last(0)).expect("published");
 
@@ -70,7 +70,7 @@ fn a_condition_fails_if_a_restore_has_given_its_sequence_to_another_event() {
 
     let bare = ["event", "publish", "orders", "9", "--key", "a", "--expect", "2"];
     assert!(server.fail(&bare, 2).contains("may name a lost event"));
-    server.run(&["pipeline", "start", "orders"]);
+    server.run("pipeline start orders");
     server.run(&bare);
 }
 
@@ -86,7 +86,7 @@ fn the_cli_prints_a_tag_that_its_conditions_take_and_that_notices_a_restore() {
     server.run(&["backup", &backups]);
     let lost = publish(&[]);
     publish(&["--if-match", &format!("\"{}\"", publish(&["--expect", &lost]))]);
-    server.run(&["pipeline", "delete", "orders", "--yes"]);
+    server.run("pipeline delete orders --yes");
     server.run(&["restore", &backups]);
     publish(&["--if-match", "-1"]);
     for flag in ["--expect", "--if-match"] {

@@ -24,9 +24,7 @@ fn start(soft: u32, hard: u32) -> Server {
 #[ignore = "takes several seconds"]
 fn the_server_raises_its_limit_of_files_and_explains_the_limit_that_it_cannot_raise() {
     let server = start(32, 72);
-    let create = |number| {
-        server.command(&["pipeline", "create", &format!("p{number}")]).output().expect("the program")
-    };
+    let create = |number| server.output(&["pipeline", "create", &format!("p{number}")]);
     let (created, refusal) = (0..72)
         .map(|number| (number, create(number)))
         .find(|(_, it)| !it.status.success())
@@ -38,7 +36,7 @@ fn the_server_raises_its_limit_of_files_and_explains_the_limit_that_it_cannot_ra
     // turns.
     for name in (0..8).map(|number| format!("p{number}")) {
         // On a slow machine, the server may refuse the event before another pipeline has gone idle.
-        let publish = || server.command(&["event", "publish", &name, "1"]).output().expect("the program");
+        let publish = || server.output(&["event", "publish", &name, "1"]);
         testkit::until("the pipeline's turn", || publish().status.success());
         assert_eq!(server.data(&name), ["1"]);
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde_json::json;
 use testkit::{Process, until};
 
-use crate::common::{PROGRAM, Server, serve};
+use crate::common::{PROGRAM, Server};
 
 #[test]
 fn readiness_is_sent_to_a_socket_with_a_path_and_to_an_abstract_one() {
@@ -52,16 +52,14 @@ fn a_stop_lets_a_program_finish_its_event() {
         "pipelines": [{"name": "pay", "stages": {"pay": {"exec": {"program": "pay", "timeout": "1 h"}}}}],
     });
     std::fs::write(&config, settings.to_string()).expect("written");
-    let arguments = ["--config", config.to_str().expect("UTF-8")];
-    let (process, url) = serve(directory.path(), "127.0.0.1:0", &arguments);
-    let mut server = Server { process, url, directory };
-    server.run(&["event", "publish", "pay", "1"]);
+    let mut server = Server::configured(directory, &config);
+    server.run("event publish pay 1");
     until("the program has the event", || seen.exists());
     server.process.signal("TERM");
     until("the server stops listening", || std::net::TcpStream::connect(&server.url).is_err());
     std::fs::write(gate, "").expect("written");
     assert!(server.process.wait().expect("ended").success());
-    (server.process, server.url) = serve(server.directory.path(), "127.0.0.1:0", &arguments);
-    server.run(&["event", "publish", "pay", "2", "--until", "pay"]);
+    server.serve_again(&["--config", &server.file("config.json")]);
+    server.run("event publish pay 2 --until pay");
     assert_eq!(std::fs::read_to_string(seen).expect("read"), "1\n2\n");
 }

@@ -33,9 +33,9 @@ fn by_every_way(
 ) -> Vec<(&'static str, Vec<String>, String)> {
     let server = Server::start();
     let file = |name: &str, bytes: &[u8]| {
-        let path = server.directory.path().join(name);
+        let path = server.file(name);
         fs::write(&path, bytes).expect("written");
-        path.to_str().expect("UTF-8").to_owned()
+        path
     };
     let csv = option.iter().map(|(key, _, value)| ((*key).to_owned(), value.clone())).collect::<Value>();
     let csv = if option.is_some() { csv } else { json!({}) };
@@ -61,7 +61,7 @@ fn by_every_way(
     let output = server.feed(&arguments, b"");
     results.push(("batch", server.data("orders"), errors(&output)));
 
-    server.run(&["pipeline", "create", "http"]);
+    server.run("pipeline create http");
     let query = option.as_ref().map(|(key, value, _)| format!("&{key}={value}")).unwrap_or_default();
     let response = post(&server, &format!("http/events?format=csv{query}"), table);
     results.push(("http", server.data("http"), response.text().to_owned()));
@@ -70,8 +70,7 @@ fn by_every_way(
     server.run(&["pipeline", "apply", &definition("tcp", input)]);
     let mut patience = Patience::default();
     let address = loop {
-        let found: Value =
-            serde_json::from_str(&server.run(&["pipeline", "get", "tcp", "-o", "json"])).expect("JSON");
+        let found = server.run_json("pipeline get tcp");
         match found["status"]["inputs"][0]["address"].as_str() {
             Some(address) => break address.to_owned(),
             None => patience.check("the input listens"),
@@ -120,8 +119,7 @@ fn table_with_an_error_publishes_nothing_and_plain_csv_is_one_event() {
     let server = Server::start();
     let table = "zip\n12345\n01234\n";
     assert!(
-        errors(&server.feed(&["event", "batch", "orders", "-", "--format", "csv"], table.as_bytes()))
-            .contains("zip:string")
+        errors(&server.feed("event batch orders - --format csv", table.as_bytes())).contains("zip:string")
     );
     post(&server, "orders/events?format=csv", table).expect(400);
     assert!(post(&server, "orders/events?types=zip:string", table).text().contains("need `format=csv`"));
@@ -131,7 +129,7 @@ fn table_with_an_error_publishes_nothing_and_plain_csv_is_one_event() {
 #[test]
 fn restart_in_the_middle_of_a_table_keeps_its_columns() {
     let server = Server::start();
-    let path = |name: &str| server.directory.path().join(name).to_str().expect("UTF-8").to_owned();
+    let path = |name: &str| server.file(name);
     let definition = json!({"name": "rows", "inputs": {"it": {"file": {"path": path("day.csv")}}}});
     fs::write(path("rows.json"), definition.to_string()).expect("written");
     let run = |table: &str| {

@@ -18,10 +18,7 @@ use vt100::{Color, Parser};
 fn start_with_slow_stage() -> (Server, TcpListener) {
     let silent = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let target = silent.local_addr().expect("an address").to_string();
-    let directory = tempfile::tempdir().expect("a directory");
-    let config = directory.path().join("config.json");
-    std::fs::write(&config, json!({"allow": {"targets": [target]}}).to_string()).expect("written");
-    let server = Server::configured(directory, &config);
+    let server = Server::with_config("config.json", json!({"allow": {"targets": [target]}}).to_string());
     let definition = json!({
         "name": "orders",
         "flow": "< journal -> check -> enrich -> score -> store >",
@@ -32,9 +29,8 @@ fn start_with_slow_stage() -> (Server, TcpListener) {
             "store": {"file": {}},
         },
     });
-    server.run(&["pipeline", "delete", "orders", "--yes"]);
-    let created = server.feed(&["pipeline", "create", "--file", "-"], definition.to_string().as_bytes());
-    assert!(created.status.success());
+    server.run("pipeline delete orders --yes");
+    server.define(definition.to_string().as_bytes());
     (server, silent)
 }
 
@@ -91,7 +87,7 @@ impl Terminal {
 #[test]
 fn the_slow_stage_among_several_is_marked_on_small_and_large_terminals() {
     let (server, _silent) = start_with_slow_stage();
-    server.run(&["event", "generate", "orders", "--rate", "100000", "--count", "600"]);
+    server.run("event generate orders --rate 100000 --count 600");
     for (rows, columns) in [(24, 80), (50, 160)] {
         let mut terminal = Terminal::start(&server, rows, columns, ("A", "B"));
         let shown = terminal.wait_for(&["! orders/score: ", "LATENCY", "q quit", "s sort"]);
@@ -108,7 +104,7 @@ fn the_slow_stage_among_several_is_marked_on_small_and_large_terminals() {
 #[test]
 fn no_color_turns_colours_off() {
     let (server, _silent) = start_with_slow_stage();
-    server.run(&["pipeline", "stop", "orders"]);
+    server.run("pipeline stop orders");
     let colours = |variable| {
         let mut terminal = Terminal::start(&server, 24, 80, variable);
         terminal.wait_for(&["stages were stopped"]);

@@ -2,15 +2,46 @@
 
 #![allow(dead_code, reason = "each test uses a part")]
 
+use std::fmt::Debug;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use serde_json::Value;
 use tempfile::TempDir;
 use testkit::Process;
 
 pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_disruptor");
+
+/// The arguments of a command: a list, or a line that is split at its spaces.
+pub(crate) trait Words: Copy + Debug {
+    fn words(&self) -> Vec<&str>;
+}
+
+impl Words for &str {
+    fn words(&self) -> Vec<&str> {
+        self.split(' ').collect()
+    }
+}
+
+impl Words for &[&str] {
+    fn words(&self) -> Vec<&str> {
+        self.to_vec()
+    }
+}
+
+impl<const N: usize> Words for &[&str; N] {
+    fn words(&self) -> Vec<&str> {
+        self.to_vec()
+    }
+}
+
+impl Words for &Vec<&str> {
+    fn words(&self) -> Vec<&str> {
+        self.to_vec()
+    }
+}
 
 /// A server that is killed when the test ends.
 pub(crate) struct Server {
@@ -35,13 +66,45 @@ impl Server {
         Self { process, url, directory }
     }
 
+    /// Starts a server with a configuration file of this name and text.
+    pub(crate) fn with_config(name: &str, text: impl AsRef<[u8]>) -> Self {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join(name);
+        std::fs::write(&file, text).expect("written");
+        Self::configured(directory, &file)
+    }
+
+    /// Starts the ended server again, on another port.
+    pub(crate) fn serve_again(&mut self, more: &[&str]) {
+        (self.process, self.url) = serve(self.directory.path(), "127.0.0.1:0", more);
+    }
+
+    /// Returns a path in the server's directory.
+    pub(crate) fn file(&self, name: &str) -> String {
+        self.directory.path().join(name).to_str().expect("UTF-8").to_owned()
+    }
+
+    pub(crate) fn output(&self, arguments: impl Words) -> Output {
+        self.command(arguments).output().expect("the program")
+    }
+
+    #[track_caller]
+    pub(crate) fn run_json(&self, arguments: impl Words) -> Value {
+        serde_json::from_str(&self.run(&[arguments.words(), vec!["-o", "json"]].concat())).expect("JSON")
+    }
+
+    #[track_caller]
+    pub(crate) fn define(&self, definition: &[u8]) {
+        assert!(self.feed("pipeline create --file -", definition).status.success());
+    }
+
     pub(crate) fn address(&self) -> SocketAddr {
         self.url.parse().expect("an address")
     }
 
-    pub(crate) fn command(&self, arguments: &[&str]) -> Command {
+    pub(crate) fn command(&self, arguments: impl Words) -> Command {
         let mut command = Command::new(PROGRAM);
-        command.args(arguments).env("DISRUPTOR_URL", &self.url).env_remove("DISRUPTOR_TOKEN");
+        command.args(arguments.words()).env("DISRUPTOR_URL", &self.url).env_remove("DISRUPTOR_TOKEN");
         command.env("XDG_CONFIG_HOME", self.directory.path()).env_remove("DISRUPTOR_CONTEXT");
         command.stdin(Stdio::null());
         command
@@ -49,22 +112,22 @@ impl Server {
 
     /// Runs a command that must succeed, and returns what it prints.
     #[track_caller]
-    pub(crate) fn run(&self, arguments: &[&str]) -> String {
-        let output = self.command(arguments).output().expect("the program");
+    pub(crate) fn run(&self, arguments: impl Words) -> String {
+        let output = self.output(arguments);
         assert_eq!(output.status.code(), Some(0), "{arguments:?}: {}", errors(&output));
         String::from_utf8(output.stdout).expect("UTF-8")
     }
 
     /// Runs a command that must fail, and returns its errors.
     #[track_caller]
-    pub(crate) fn fail(&self, arguments: &[&str], code: i32) -> String {
-        let output = self.command(arguments).output().expect("the program");
+    pub(crate) fn fail(&self, arguments: impl Words, code: i32) -> String {
+        let output = self.output(arguments);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {}", errors(&output));
         errors(&output)
     }
 
     /// Runs a command with this standard input.
-    pub(crate) fn feed(&self, arguments: &[&str], input: &[u8]) -> Output {
+    pub(crate) fn feed(&self, arguments: impl Words, input: &[u8]) -> Output {
         let mut command = self.command(arguments);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = command.spawn().expect("the program");
@@ -104,4 +167,9 @@ pub(crate) fn serve_model(directory: &Path) -> (Process, SocketAddr) {
 
 pub(crate) fn errors(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Returns the exit code, and all that the command has printed.
+pub(crate) fn outcome(output: &Output) -> (Option<i32>, String) {
+    (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned() + &errors(output))
 }

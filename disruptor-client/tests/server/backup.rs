@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use disruptor_client::api::backup::{Bounds, FORMAT, Kind, Record, push_item};
 use disruptor_client::api::build;
-use disruptor_client::backup::{Backup, BackupReport};
-use disruptor_client::{Client, Code, PipelineState};
+use disruptor_client::backup::{Backup, BackupReport, BackupRequest};
+use disruptor_client::{Client, Code, Pipeline, PipelineState};
 use disruptor_server::{DataDirectory, Role, Server, Token};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -33,12 +33,38 @@ impl Site {
         Self::with(tempfile::tempdir().expect("a directory"), json!({}))
     }
 
+    fn with_orders(events: std::ops::Range<i64>) -> Self {
+        let site = Self::new();
+        site.create(json!({"name": "orders"}));
+        site.publish("orders", events);
+        site
+    }
+
     fn with(scratch: TempDir, config: Value) -> Self {
         let file = scratch.path().join("config.json");
         fs::write(&file, config.to_string()).expect("written");
         let builder = Server::builder().bind("127.0.0.1:0").data(scratch.path().join("data")).config(file);
         let server = builder.start().expect("started");
         Self { client: Client::new(server.address().to_string()).expect("an address"), server, scratch }
+    }
+
+    fn pipeline(&self, name: &str) -> Pipeline {
+        self.client.pipeline(name)
+    }
+
+    fn backup(&self) -> BackupRequest {
+        self.client.backup(self.path("backups"))
+    }
+
+    fn list(&self) -> Vec<u64> {
+        Backup::list(self.path("backups")).expect("listed")
+    }
+
+    /// Restarts the server, and changes its data directory while it is stopped.
+    fn restart(self, change: impl FnOnce(&Path)) -> Self {
+        self.server.stop(testkit::LONG).expect("stopped");
+        change(&self.scratch.path().join("data"));
+        Self::with(self.scratch, json!({}))
     }
 
     fn path(&self, inside: &str) -> PathBuf {
@@ -50,25 +76,25 @@ impl Site {
     }
 
     fn publish(&self, pipeline: &str, events: std::ops::Range<i64>) {
-        self.client.pipeline(pipeline).publish_all(events).expect("published");
+        self.pipeline(pipeline).publish_all(events).expect("published");
     }
 
     fn data(&self, pipeline: &str) -> Vec<i64> {
-        self.client.pipeline(pipeline).read().events().map(|event| event.expect("read").data).collect()
+        self.pipeline(pipeline).read().events().map(|event| event.expect("read").data).collect()
     }
 
     fn lines(&self, pipeline: &str) -> Vec<Vec<u8>> {
-        let mut lines = self.client.pipeline(pipeline).read().lines();
+        let mut lines = self.pipeline(pipeline).read().lines();
         std::iter::from_fn(|| lines.next_line().expect("read").map(|(_, line)| line.to_vec())).collect()
     }
 
     fn wait_for_stages(&self, pipeline: &str) {
-        let stages = || self.client.pipeline(pipeline).get().expect("details").status.stages;
+        let stages = || self.pipeline(pipeline).get().expect("details").status.stages;
         until("the stages catch up", || stages().iter().all(|stage| stage.lag == 0));
     }
 
     fn back_up(&self) -> BackupReport {
-        let report = self.client.backup(self.path("backups")).run().expect("a backup");
+        let report = self.backup().run().expect("a backup");
         assert!(report.failures.is_empty(), "{report:?}");
         report
     }
@@ -135,7 +161,7 @@ fn backups_under_load_restore_to_prefixes_with_matching_positions() {
     let check = json!({"map": "if . % 100 == 1 then error(\"unlucky\") else . end"});
     let stages = json!({"check": check, "split": {"route": {"when": ". % 2 == 0", "to": "even"}}});
     site.create(json!({"name": "all", "flow": "< check -> split >", "stages": stages}));
-    let (stops, all) = (Arc::new(AtomicBool::new(false)), site.client.pipeline("all"));
+    let (stops, all) = (Arc::new(AtomicBool::new(false)), site.pipeline("all"));
     let load = thread::spawn({
         let (stops, all) = (Arc::clone(&stops), all.clone());
         move || {
@@ -157,7 +183,7 @@ fn backups_under_load_restore_to_prefixes_with_matching_positions() {
     for (acknowledged, number) in backups {
         let other = Site::new();
         other.client.restore(&site.open(number)).stopped(true).run().expect("restored");
-        let restored = other.client.pipeline("all");
+        let restored = other.pipeline("all");
         let details = restored.get().expect("details");
         assert!(details.next >= acknowledged && details.status.state == PipelineState::Stopped);
         ["all", "even"].iter().for_each(|name| assert!(site.lines(name).starts_with(&other.lines(name))));
@@ -203,28 +229,28 @@ fn later_backups_copy_only_what_is_new_and_leave_idle_pipelines_idle() {
     site.create(json!({"name": "orders", "stages": {"check": {"map": "1 / ."}}}));
     site.publish("orders", 0..2_000);
     site.wait_for_stages("orders");
-    site.client.pipeline("orders").dead_letters().for_each(|it| drop(it.expect("read")));
+    site.pipeline("orders").dead_letters().for_each(|it| drop(it.expect("read")));
     let is_idle = || site.client.metrics().expect("metrics").contains("pipeline_idle{pipeline=\"orders\"} 1");
     until("the pipeline is idle", is_idle);
     let (first, files) = (site.back_up(), site.files());
     assert!(is_idle() && first.pipelines[0].dead_letters() == 1);
     assert_eq!((site.back_up().written_bytes, site.files()), (0, files.clone()));
 
-    site.client.pipeline("orders").dismiss(0).expect("dismissed");
+    site.pipeline("orders").dismiss(0).expect("dismissed");
     site.publish("orders", 2_000..2_010);
     assert!(site.back_up().written_bytes < first.written_bytes / 10);
     for (number, events, open_letters) in [(1, 2_000, 1), (3, 2_010, 0)] {
         let other = site.restored(number);
         assert_eq!(other.data("orders"), numbers(0..events));
-        assert_eq!(other.client.pipeline("orders").dead_letters().count(), open_letters);
+        assert_eq!(other.pipeline("orders").dead_letters().count(), open_letters);
     }
 
     let reader = site.open(1);
-    let take = || site.client.backup(site.path("backups")).full(true).keep(1).run().expect("a backup");
+    let take = || site.backup().full(true).keep(1).run().expect("a backup");
     assert!(take().warnings[0].contains("being read") && reader.verify(&reader.pipelines()[0]).is_ok());
     drop(reader);
     assert!(take().written_bytes > first.written_bytes);
-    assert_eq!((Backup::list(site.path("backups")).expect("listed"), site.files().len()), (vec![5], 3));
+    assert_eq!((site.list(), site.files().len()), (vec![5], 3));
     assert_eq!(site.restored(5).data("orders"), numbers(0..2_010));
 }
 
@@ -246,14 +272,12 @@ fn deleted_and_recreated_pipelines_never_mix_with_their_earlier_events() {
         site.back_up_with("orders/state", |client| client.pipeline("orders").delete().expect("deleted"));
     assert!(report.warnings[0].contains("deleted") && site.open(4).pipelines().len() == 1);
     // The server may have lost these pipelines, so their last copies outlive `keep`.
-    let prune =
-        |all| site.client.backup(site.path("backups")).keep(1).remove_deleted(all).run().expect("a backup");
-    let list = || Backup::list(site.path("backups")).expect("listed");
-    assert_eq!((prune(false).warnings.len(), list()), (3, vec![1, 2, 3, 5]));
+    let prune = |all| site.backup().keep(1).remove_deleted(all).run().expect("a backup");
+    assert_eq!((prune(false).warnings.len(), site.list()), (3, vec![1, 2, 3, 5]));
     for (number, events) in [(1, 0..5), (2, 10..20), (3, 30..42)] {
         assert_eq!(site.restored(number).data("orders"), numbers(events));
     }
-    assert_eq!((prune(true).warnings.len(), list(), site.files().len()), (0, vec![6], 1));
+    assert_eq!((prune(true).warnings.len(), site.list(), site.files().len()), (0, vec![6], 1));
 }
 
 #[test]
@@ -262,25 +286,22 @@ fn keep_spares_the_last_copy_of_a_definition_and_of_lost_dead_letters() {
     ["empty", "orders"].iter().for_each(|name| site.create(json!({"name": name})));
     site.publish("orders", 0..2);
     let reject = |site: &Site, reason| {
-        let group = site.client.pipeline("orders").group("work");
+        let group = site.pipeline("orders").group("work");
         group.create(&Default::default()).expect("created");
         let pulled = group.pull::<i64>(1, Duration::ZERO).expect("pulled");
         assert_eq!(group.reject(&pulled.sequences(), pulled.lease, reason).expect("rejected").accepted, 1);
     };
     let prune = |site: &Site, is_full| {
-        let report = site.client.backup(site.path("backups")).keep(1).full(is_full).run().expect("a backup");
-        (Backup::list(site.path("backups")).expect("listed"), report.warnings.join("\n"))
+        let report = site.backup().keep(1).full(is_full).run().expect("a backup");
+        (site.list(), report.warnings.join("\n"))
     };
     site.back_up();
-    site.client.pipeline("empty").delete().expect("deleted");
+    site.pipeline("empty").delete().expect("deleted");
     reject(&site, "first");
     assert_eq!(prune(&site, false).0, [1, 2]);
     assert_eq!(prune(&site, true).0, [1, 3], "a full copy of the same history replaces the previous one");
 
-    let Site { server, scratch, .. } = site;
-    server.stop(testkit::LONG).expect("stopped");
-    fs::remove_dir_all(scratch.path().join("data/orders/stream/dead")).expect("removed");
-    let site = Site::with(scratch, json!({}));
+    let site = site.restart(|data| fs::remove_dir_all(data.join("orders/stream/dead")).expect("removed"));
     reject(&site, "second");
     let (numbers, warnings) = prune(&site, false);
     assert!(numbers == [1, 3, 4] && warnings.contains("lost dead letters of `orders`"), "{warnings}");
@@ -308,16 +329,16 @@ fn retention_between_and_during_backups_leaves_no_gap() {
     site.back_up_with("orders/end", move |client| expire_and_publish(client, 30..38));
     for (number, events) in [(1, 0..8), (2, 10..18), (3, 20..28), (4, 30..38)] {
         let other = site.restored(number);
-        assert_eq!(other.client.pipeline("orders").get().expect("details").first, events.start);
+        assert_eq!(other.pipeline("orders").get().expect("details").first, events.start);
         assert_eq!(other.data("orders"), numbers(events));
     }
 
     // Retention explains all missing events. The last definition is new, so it is no rollback either.
-    let orders = site.client.pipeline("orders");
+    let orders = site.pipeline("orders");
     orders.force().change_to(definition("1 ms")).expect("changed");
     until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
-    site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
-    assert_eq!(Backup::list(site.path("backups")).expect("listed"), [5]);
+    site.backup().keep(1).run().expect("a backup");
+    assert_eq!(site.list(), [5]);
 }
 
 #[test]
@@ -325,16 +346,11 @@ fn keep_spares_a_definition_that_was_rolled_back_and_segments_that_were_removed_
     let site = Site::new();
     let definition = |retention| json!({"name": "orders", "retention": retention});
     let change = |site: &Site, retention| {
-        site.client.pipeline("orders").force().change_to(definition(retention).to_string()).expect("changed");
+        site.pipeline("orders").force().change_to(definition(retention).to_string()).expect("changed");
     };
     let prune = |site: &Site| {
-        site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
-        Backup::list(site.path("backups")).expect("listed")
-    };
-    let restart = |Site { server, scratch, .. }, act: &dyn Fn(&Path)| {
-        server.stop(testkit::LONG).expect("stopped");
-        act(&scratch.path().join("data/orders"));
-        Site::with(scratch, json!({}))
+        site.backup().keep(1).run().expect("a backup");
+        site.list()
     };
     site.create(definition("1 h"));
     assert_eq!(prune(&site), [1]);
@@ -344,8 +360,8 @@ fn keep_spares_a_definition_that_was_rolled_back_and_segments_that_were_removed_
     assert_eq!(prune(&site), [2, 3]);
 
     // The disk goes back to a definition that no backup has seen.
-    let site = restart(site, &|directory| {
-        let path = directory.join("pipeline.json");
+    let site = site.restart(|data| {
+        let path = data.join("orders/pipeline.json");
         let text = fs::read_to_string(&path).expect("read");
         fs::write(&path, text.trim_end().replace("\"1", "\"3")).expect("written");
         let file = fs::File::open(&path).expect("opened");
@@ -353,14 +369,15 @@ fn keep_spares_a_definition_that_was_rolled_back_and_segments_that_were_removed_
     });
     assert_eq!(prune(&site), [2, 3, 4]);
 
-    (0..3).for_each(|_| _ = site.client.pipeline("orders").publish(&"x".repeat(200_000)).expect("published"));
+    (0..3).for_each(|_| _ = site.pipeline("orders").publish(&"x".repeat(200_000)).expect("published"));
     assert_eq!(prune(&site), [2, 3, 5]);
-    let site = restart(site, &|directory| {
+    let site = site.restart(|data| {
         for number in [1, 2] {
-            fs::remove_file(directory.join(format!("stream/journal/{number:020}.segment"))).expect("removed");
+            fs::remove_file(data.join(format!("orders/stream/journal/{number:020}.segment")))
+                .expect("removed");
         }
         // With this file, the journal would report the loss itself.
-        fs::remove_file(directory.join("stream/journal/progress")).expect("removed");
+        fs::remove_file(data.join("orders/stream/journal/progress")).expect("removed");
     });
     assert_eq!(prune(&site), [2, 3, 5, 6]);
 }
@@ -372,19 +389,19 @@ fn events_that_expired_before_the_retention_was_lifted_are_not_lost() {
     site.create(definition("1 h"));
     site.publish("orders", 0..8);
     site.back_up();
-    let orders = site.client.pipeline("orders");
+    let orders = site.pipeline("orders");
     orders.force().change_to(definition("1 ms").to_string()).expect("changed");
     until("all events expire", || orders.get().is_ok_and(|it| it.first == it.next));
     orders.change_to(definition("all").to_string()).expect("changed");
-    let report = site.client.backup(site.path("backups")).keep(1).run().expect("a backup");
-    assert_eq!((report.warnings, Backup::list(site.path("backups")).expect("listed")), (vec![], vec![2]));
+    let report = site.backup().keep(1).run().expect("a backup");
+    assert_eq!((report.warnings, site.list()), (vec![], vec![2]));
 }
 
 #[test]
 fn a_broken_connection_is_resumed_and_a_second_backup_is_refused() {
     let site = Site::new();
     site.create(json!({"name": "orders"}));
-    site.client.pipeline("orders").publish_all(vec!["x".repeat(600_000); 5]).expect("published");
+    site.pipeline("orders").publish_all(vec!["x".repeat(600_000); 5]).expect("published");
     let (direct, directory, requests) =
         (site.client.clone(), site.path("backups"), Arc::new(Mutex::new(vec![])));
     let seen = Arc::clone(&requests);
@@ -407,10 +424,7 @@ fn connected_pipelines_keep_their_previous_copies_if_one_of_them_fails() {
     site.create(json!({"name": "source", "stages": {"copy": {"route": {"to": "target"}}}}));
     site.back_up();
     ["source", "alone"].iter().for_each(|name| site.publish(name, 0..3));
-    let Site { server, scratch, .. } = site;
-    server.stop(testkit::LONG).expect("stopped");
-    fs::write(scratch.path().join("data/target/pipeline.json"), "{").expect("written");
-    let site = Site::with(scratch, json!({}));
+    let site = site.restart(|data| fs::write(data.join("target/pipeline.json"), "{").expect("written"));
 
     let client = Client::builder(site.client.url()).retry_for(Duration::ZERO).build().expect("an address");
     let report = client.backup(site.path("backups")).run().expect("a backup");
@@ -464,9 +478,7 @@ fn damage_is_found_before_anything_is_restored_and_existing_pipelines_stay() {
 
 #[test]
 fn a_reader_resumes_only_within_the_restored_events() {
-    let site = Site::new();
-    site.create(json!({"name": "orders"}));
-    site.publish("orders", 0..2);
+    let site = Site::with_orders(0..2);
     site.back_up();
     site.publish("orders", 2..4);
     let ids = [0, 1, 2, 3].map(|from| {
@@ -487,10 +499,8 @@ fn a_reader_resumes_only_within_the_restored_events() {
 
 #[test]
 fn a_consumer_group_resumes_with_exactly_its_unacknowledged_events() {
-    let site = Site::new();
-    site.create(json!({"name": "orders"}));
-    site.publish("orders", 0..6);
-    let group = site.client.pipeline("orders").group("billing");
+    let site = Site::with_orders(0..6);
+    let group = site.pipeline("orders").group("billing");
     group.create(&serde_json::from_value(json!({"ack_wait": "1 h"})).expect("settings")).expect("created");
     let old = group.pull::<i64>(4, Duration::ZERO).expect("pulled");
     group.ack(&[0, 2], old.lease).expect("acknowledged");
@@ -498,7 +508,7 @@ fn a_consumer_group_resumes_with_exactly_its_unacknowledged_events() {
     group.ack(&[1, 3], old.lease).expect("acknowledged");
 
     let (other, mut received) = (site.restored(1), Vec::new());
-    let group = other.client.pipeline("orders").group("billing");
+    let group = other.pipeline("orders").group("billing");
     while group.status().expect("a status").lag > 0 {
         let pulled = group.pull::<i64>(10, Duration::from_millis(100)).expect("pulled");
         let sequences: Vec<_> = pulled.events.iter().map(|event| event.sequence).collect();
@@ -639,9 +649,7 @@ fn invalid_records_create_nothing_and_names_never_become_paths() {
 
 #[test]
 fn a_stray_directory_is_not_skipped_as_an_existing_pipeline() {
-    let site = Site::new();
-    site.create(json!({"name": "orders"}));
-    site.publish("orders", 0..3);
+    let site = Site::with_orders(0..3);
     site.back_up();
     let other = Site::new();
     let stray = other.path("data/orders");
@@ -661,11 +669,11 @@ fn a_stray_directory_is_not_skipped_as_an_existing_pipeline() {
 fn a_backup_waits_for_only_one_of_several_damaged_pipelines() {
     let site = Site::new();
     ["a", "b", "c", "d", "e"].into_iter().for_each(|name| site.create(json!({"name": name})));
-    site.server.stop(testkit::LONG).expect("stopped");
-    for name in ["a", "c", "e"] {
-        fs::remove_dir_all(site.scratch.path().join("data").join(name)).expect("removed");
-    }
-    let site = Site::with(site.scratch, json!({}));
+    let site = site.restart(|data| {
+        for name in ["a", "c", "e"] {
+            fs::remove_dir_all(data.join(name)).expect("removed");
+        }
+    });
     let causes = Arc::new(Mutex::new(std::collections::BTreeSet::new()));
     let seen = Arc::clone(&causes);
     let client = Client::builder(site.client.url())

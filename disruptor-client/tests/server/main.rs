@@ -35,13 +35,15 @@ fn start(data: &Path, address: &str) -> Server {
 }
 
 /// Starts a server with a pipeline `orders`, whose filter passes orders that have a quantity.
-fn orders(data: &Path) -> (Server, Client) {
+fn orders() -> (tempfile::TempDir, Server, Client) {
+    let scratch = tempfile::tempdir().expect("a directory");
+
     // A test restarts the server at its address.
-    let server = start(data, &format!("127.0.0.1:{}", testkit::free_port()));
+    let server = start(scratch.path(), &format!("127.0.0.1:{}", testkit::free_port()));
     let client = Client::new(server.address().to_string()).expect("an address");
     let definition = Definition::new("orders").stage("check", Stage::filter(".quantity > 0"));
     client.create(&definition).expect("created");
-    (server, client)
+    (scratch, server, client)
 }
 
 /// Accepts connections, and passes each connection and its number to `serve`.
@@ -57,6 +59,16 @@ fn listen(serve: impl Fn(TcpStream, usize) + Send + Sync + 'static) -> SocketAdd
         }
     });
     address
+}
+
+/// Writes a self-signed `certificate.pem`, its `key.pem`, and a `server.json` that uses them.
+fn write_tls_config(directory: &Path) {
+    let path = |name| directory.join(name);
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
+    fs::write(path("certificate.pem"), made.cert.pem()).expect("written");
+    fs::write(path("key.pem"), made.signing_key.serialize_pem()).expect("written");
+    let config = json!({"server": {"tls": {"certificate": path("certificate.pem"), "key": path("key.pem")}}});
+    fs::write(path("server.json"), config.to_string()).expect("written");
 }
 
 /// Reads a request with its body.
@@ -80,8 +92,7 @@ fn read_request(stream: &TcpStream) -> Vec<u8> {
 
 #[test]
 fn events_of_any_type_are_published_and_read_again() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (_server, client) = orders(scratch.path());
+    let (_scratch, _server, client) = orders();
     let orders = client.pipeline("orders");
     assert_eq!(orders.publish(&order(5)).expect("published").sequence, 0);
     let all = orders.publish_all((0..25_000).map(order)).expect("published");
@@ -103,8 +114,7 @@ fn events_of_any_type_are_published_and_read_again() {
 
 #[test]
 fn a_request_whose_answer_is_lost_is_repeated_and_stored_once() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (server, client) = orders(scratch.path());
+    let (_scratch, server, client) = orders();
     let address = server.address();
     let proxy = listen(move |mut client, number| {
         let request = read_request(&client);
@@ -143,8 +153,7 @@ fn requests_without_a_key_are_not_repeated_after_a_broken_connection() {
 
 #[test]
 fn following_goes_on_after_a_restart_without_a_gap() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (server, client) = orders(scratch.path());
+    let (scratch, server, client) = orders();
     let orders = client.pipeline("orders");
     orders.publish(&order(1)).expect("published");
     let mut live = orders.read().from(1).follow().events::<Order>();
@@ -194,11 +203,7 @@ fn requests_that_change_something_follow_the_leader_with_the_same_key_and_token(
 fn tokens_and_certificates_are_checked() {
     let scratch = tempfile::tempdir().expect("a directory");
     let path = |name: &str| scratch.path().join(name);
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
-    fs::write(path("certificate.pem"), made.cert.pem()).expect("written");
-    fs::write(path("key.pem"), made.signing_key.serialize_pem()).expect("written");
-    let config = json!({"server": {"tls": {"certificate": path("certificate.pem"), "key": path("key.pem")}}});
-    fs::write(path("server.json"), config.to_string()).expect("written");
+    write_tls_config(scratch.path());
     let (secret, token) = Token::generate("test", Role::Read).expect("random numbers");
     let server =
         Server::builder().bind("127.0.0.1:0").data(path("data")).config(path("server.json")).token(token);
@@ -219,8 +224,7 @@ fn tokens_and_certificates_are_checked() {
 
 #[test]
 fn errors_have_the_cause_and_the_remedy() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (_server, client) = orders(scratch.path());
+    let (_scratch, _server, client) = orders();
     let missing = client.pipeline("oders").publish(&order(1)).expect_err("a wrong name");
     assert!(
         missing.status() == Some(404) && missing.to_string().contains("choose from `orders`"),
@@ -243,8 +247,7 @@ fn errors_have_the_cause_and_the_remedy() {
 
 #[test]
 fn pipelines_are_managed_and_dead_letters_sent_again() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (_server, client) = orders(scratch.path());
+    let (_scratch, _server, client) = orders();
     let definition = Definition::new("sums").stage("divide", Stage::filter(".n / .by > 0"));
     client.create(&definition).expect("created");
     let sums = client.pipeline("sums");

@@ -45,8 +45,7 @@ fn is_method(word: &str) -> bool {
 
 #[test]
 fn alerts_history_and_cluster_are_typed() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (_server, client) = orders(scratch.path());
+    let (_scratch, _server, client) = orders();
     let orders = client.pipeline("orders");
     orders.stop().expect("stopped");
     let alerts = client.alerts().expect("alerts");
@@ -69,8 +68,7 @@ fn alerts_history_and_cluster_are_typed() {
 
 #[test]
 fn one_request_publishes_to_several_pipelines_once() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (_server, client) = orders(scratch.path());
+    let (_scratch, _server, client) = orders();
     client.create(&Definition::new("audit")).expect("created");
     let events = BTreeMap::from([("orders", vec![order(1), order(2)]), ("audit", vec![order(3)])]);
     for is_repeated in [false, true] {
@@ -92,8 +90,7 @@ fn a_typed_definition_reaches_the_server_with_its_secrets_and_inputs() {
     assert_eq!(json!(built)["stages"]["notify"]["http"]["headers"]["authorization"], "hunter2");
     assert!(!format!("{built:?} {:?}", Stage::from(stage)).contains("hunter2"));
 
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (_server, client) = orders(scratch.path());
+    let (_scratch, _server, client) = orders();
     let orders = client.pipeline("orders");
     let definition = orders.definition().expect("a definition").input("lines", input);
     let status = orders.change(&definition).expect("changed").status;
@@ -184,8 +181,7 @@ fn cluster_commands_go_to_the_given_server_and_not_to_a_remembered_leader() {
 
 #[test]
 fn an_error_after_a_partly_stored_request_names_the_line_of_the_whole_text() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let (_server, real) = orders(scratch.path());
+    let (_scratch, _server, real) = orders();
     let busy = json!({"status": 503, "detail": "busy", "stored": 2});
     let redirect =
         format!("307 Temporary Redirect\r\nLocation: {}/api/v1/disruptor/orders/events", real.url());

@@ -1,7 +1,6 @@
 //! Calls that share one connection: from threads and tasks, through failures, and without WebSockets.
 
 use std::collections::VecDeque;
-use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::path::Path;
@@ -15,6 +14,7 @@ use disruptor_client::{Client, Code, ConnectionFault, ConnectionPhase, Error, Pe
 use disruptor_server::{Builder, Role, Served, Server, Token};
 use disruptor_service::{disruptor, state_as_json};
 use disruptor_shape::{Format, Shape};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use testkit::{LONG, free_port, scaled, until, within};
@@ -45,12 +45,27 @@ fn builder(data: &Path, address: &str) -> Builder {
     Server::builder().bind(address).data(data).service("counter", counter)
 }
 
-fn start(data: &Path) -> Server {
-    builder(data, "127.0.0.1:0").start().expect("started")
+fn start() -> (tempfile::TempDir, Server) {
+    let scratch = tempfile::tempdir().expect("a directory");
+    let server = builder(scratch.path(), "127.0.0.1:0").start().expect("started");
+    (scratch, server)
+}
+
+fn patient(address: SocketAddr) -> Client {
+    Client::builder(address.to_string()).retry_for(LONG).build().expect("a URL")
 }
 
 fn counter(address: SocketAddr) -> Service {
-    Client::builder(address.to_string()).retry_for(LONG).build().expect("a URL").service("counter")
+    patient(address).service("counter")
+}
+
+fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().build().expect("a runtime")
+}
+
+#[track_caller]
+fn wait<R: DeserializeOwned>(pending: Pending<R>) -> R {
+    pending.wait().expect("a reply").reply
 }
 
 /// Adds the amounts 1 to `calls` without waiting.
@@ -61,7 +76,7 @@ fn send_all(counter: &Service, calls: i64) -> Vec<Pending<i64>> {
 /// Checks that each amount was added once, and in order.
 fn check_all(pending: Vec<Pending<i64>>) {
     for (amount, pending) in (1..).zip(pending) {
-        assert_eq!(pending.wait().expect("a reply").reply, amount * (amount + 1) / 2);
+        assert_eq!(wait(pending), amount * (amount + 1) / 2);
     }
 }
 
@@ -114,14 +129,14 @@ fn binary_and_json_clients_call_the_same_service() {
         let server =
             builder(scratch.path(), "127.0.0.1:0").service("savings", savings).service("custom", custom);
         let server = server.start().expect("started");
-        let client = Client::builder(server.address().to_string()).retry_for(LONG).build().expect("a URL");
+        let client = patient(server.address());
         let (json, binary) = (client.service("savings"), client.service("savings").binary());
         let deposit = Deposit { account: "anna".to_owned(), amount: 5 };
         for (service, total) in [(&binary, 5), (&json, 10), (&binary, 15)] {
             let statement = service.call::<Statement>(&deposit).expect("a reply").reply;
             assert_eq!(statement, Statement { account: "anna".to_owned(), total });
         }
-        assert_eq!(binary.send_query::<i64>(&()).expect("JSON").wait().expect("an answer").reply, 15);
+        assert_eq!(wait(binary.send_query::<i64>(&()).expect("JSON")), 15);
 
         let refusal = |service: &Service| service.call::<i64>(&7).expect_err("it is refused").to_string();
         assert!(refusal(&binary).contains("the service's own type"), "{}", refusal(&binary));
@@ -176,7 +191,7 @@ fn a_binary_value_that_would_be_read_as_another_is_refused() {
             .service("orders", Served::new(Orders { book: Total(0) }.service()))
             .service("notes", Served::new(Notes { book: Total(0) }.service()));
         let server = server.start().expect("started");
-        let client = Client::builder(server.address().to_string()).retry_for(LONG).build().expect("a URL");
+        let client = patient(server.address());
         let orders = client.service("orders").binary();
         let deep = (0..200).fold(Order::Nothing, |inner, _| Order::Inner(Box::new(inner)));
         let refusals = [
@@ -214,7 +229,7 @@ fn a_binary_call_that_would_be_misread_is_refused_before_it_is_applied() {
         let server = server.expect("started");
         // Each handle is new, so its call comes before the first welcome.
         let new = |name| Client::new(server.address().to_string()).expect("a URL").service(name).binary();
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let runtime = runtime();
         let shifted = Shifted { account: String::new(), amount: 1 };
         for (error, cause) in [
             (new("counter").call::<i64>(&10_u64).err(), "`input` must be i64, and is u64"),
@@ -321,15 +336,14 @@ fn json_that_would_change_a_value_is_refused_on_every_way() {
 #[test]
 fn binary_calls_are_applied_once_through_cut_connections() {
     within("the calls are answered", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
+        let (_scratch, server) = start();
         let address = server.address();
         let proxy = listen(move |client, _| pass(client, address, [u64::MAX, 4_000]));
         let counter = counter(proxy).binary();
         // The replies in flight must fit into what one connection passes.
         for first in (1..=1_000).step_by(50) {
             let pending: Vec<_> = (0..50).map(|_| counter.send::<i64>(&1_i64).expect("postcard")).collect();
-            let totals = pending.into_iter().map(|call| call.wait().expect("a reply").reply);
+            let totals = pending.into_iter().map(wait);
             assert!(totals.eq(first..first + 50));
         }
     });
@@ -338,8 +352,7 @@ fn binary_calls_are_applied_once_through_cut_connections() {
 #[test]
 fn threads_and_tasks_share_one_connection_which_ends_with_the_client() {
     within("the calls are answered", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
+        let (_scratch, server) = start();
         static OPENED: AtomicUsize = AtomicUsize::new(0);
         static CLOSED: AtomicUsize = AtomicUsize::new(0);
         let address = server.address();
@@ -352,14 +365,14 @@ fn threads_and_tasks_share_one_connection_which_ends_with_the_client() {
         let counter = client.service("counter");
         // These are more calls than the credit allows at once.
         check_all(send_all(&counter, 5_000));
-        let before = counter.send_query::<i64>(&()).expect("JSON").wait().expect("an answer").reply;
+        let before = wait(counter.send_query::<i64>(&()).expect("JSON"));
 
         let calling = |_| {
             let counter = client.clone().service("counter");
             thread::spawn(move || [(); 10].map(|()| counter.call::<i64>(&1).expect("a reply").reply))
         };
         let threads: Vec<_> = (0..8).map(calling).collect();
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let runtime = runtime();
         let spawn = |counter: Service| runtime.spawn(async move { counter.call_async::<i64>(&1).await });
         let tasks: Vec<_> = (0..5_000).map(|_| spawn(counter.clone())).collect();
         let finish =
@@ -376,7 +389,7 @@ fn threads_and_tasks_share_one_connection_which_ends_with_the_client() {
         drop(counter.send::<i64>(&1).expect("JSON"));
         let last = counter.send::<i64>(&1).expect("JSON");
         drop((counter, client));
-        assert_eq!(last.wait().expect("a reply").reply, before + 5_082, "dropping cancels no call");
+        assert_eq!(wait(last), before + 5_082, "dropping cancels no call");
         until("the connection ends", || CLOSED.load(SeqCst) == 1);
         assert_eq!(OPENED.load(SeqCst), 1);
     });
@@ -386,13 +399,12 @@ fn threads_and_tasks_share_one_connection_which_ends_with_the_client() {
 #[test]
 fn calls_that_a_busy_caller_never_waits_for_are_applied() {
     within("the calls are applied", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
+        let (_scratch, server) = start();
         let (busy, observer) = (counter(server.address()), counter(server.address()));
         let send = || busy.send::<i64>(&1).expect("JSON");
         let mut total = 0;
         for last_calls in [1, 255, 256, 257, 600] {
-            (0..12).for_each(|_| drop(send().wait().expect("a reply")));
+            (0..12).for_each(|_| _ = wait(send()));
             let mut window = VecDeque::from_iter((0..1_000).map(|_| send()));
             for _ in 0..5_000 {
                 window.pop_front().expect("it is full").wait().expect("a reply");
@@ -401,7 +413,7 @@ fn calls_that_a_busy_caller_never_waits_for_are_applied() {
             window.extend((0..last_calls).map(|_| send()));
             total += 6_012 + last_calls;
             until("all calls", || observer.query::<i64>(&()).expect("answered").reply == total);
-            assert_eq!(window.into_iter().map(|it| it.wait().expect("a reply").reply).max(), Some(total));
+            assert_eq!(window.into_iter().map(wait).max(), Some(total));
         }
     });
 }
@@ -415,9 +427,8 @@ fn every_way_to_wait_works_after_a_run_of_blocking_calls() {
         let restart = || builder(scratch.path(), &address).start().expect("started");
         let mut server = restart();
         let counter = counter(server.address());
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let runtime = runtime();
         let send = || counter.send::<i64>(&1).expect("JSON");
-        let wait = |call: Pending<i64>| call.wait().expect("a reply").reply;
         let mut total = 0;
         for way in 0..9 {
             for _ in 0..12 {
@@ -453,7 +464,7 @@ fn every_way_to_wait_works_after_a_run_of_blocking_calls() {
                 7 => {
                     let text = "a".repeat(500_000);
                     let echo = counter.request().named("echo").send_query::<String>(&text).expect("JSON");
-                    assert!(echo.wait().expect("an answer").reply == text);
+                    assert!(wait(echo) == text);
                     (1, wait(send()))
                 }
                 _ => {
@@ -513,8 +524,7 @@ fn a_reply_whose_json_panics_fails_its_call_and_not_the_service() {
 #[test]
 fn calls_are_applied_once_although_connections_are_cut_at_random_bytes() {
     within("the calls are answered", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
+        let (_scratch, server) = start();
         static CUTS: AtomicUsize = AtomicUsize::new(0);
         let address = server.address();
         let proxy = listen(move |client, number| {
@@ -526,7 +536,7 @@ fn calls_are_applied_once_although_connections_are_cut_at_random_bytes() {
         });
         // A link that is cut within a message loses the whole message, so keep few calls in flight.
         let (counter, calls) = (counter(proxy), scaled(30_000_i64));
-        let mut pending = std::collections::VecDeque::new();
+        let mut pending = VecDeque::new();
         for amount in 1..=calls + 200 {
             pending.extend((amount <= calls).then(|| counter.send::<i64>(&amount).expect("JSON")));
             if let oldest @ 1.. = amount - 200 {
@@ -545,8 +555,7 @@ fn calls_are_applied_once_although_connections_are_cut_at_random_bytes() {
 #[test]
 fn calls_whose_replies_were_lost_get_them_from_a_restarted_server_at_another_address() {
     within("the calls are answered", || {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
+        let (scratch, server) = start();
         let address = server.address();
         // This proxy passes on the upgrade and the welcome, and then no reply.
         let proxy = listen(move |mut client, _| {
@@ -579,8 +588,7 @@ fn calls_whose_replies_were_lost_get_them_from_a_restarted_server_at_another_add
 
 #[test]
 fn errors_are_those_of_http_and_concern_only_their_own_call() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start();
     let (client, counter) =
         (Client::new(server.address().to_string()).expect("a URL"), counter(server.address()));
     let codes = |service: &Service, input: &serde_json::Value| {
@@ -627,13 +635,12 @@ fn queries_of_one_burst_keep_their_own_outcomes() {
     let [first, cancelled, last] = waiting.map(|query| query.expect("JSON"));
     assert!(cancelled.cancel());
     counter.call::<i64>(&10).expect("a reply");
-    assert_eq!([first, last].map(|query| query.wait().expect("an answer").reply), [18, 20]);
+    assert_eq!([first, last].map(wait), [18, 20]);
 }
 
 #[test]
 fn a_query_that_fails_for_now_is_retried() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start();
     let (sender, waits) = std::sync::mpsc::channel();
     let client = Client::builder(server.address().to_string()).retry_for(LONG);
     let counter = client
@@ -650,8 +657,7 @@ fn a_query_that_fails_for_now_is_retried() {
 
 #[test]
 fn a_client_that_the_service_has_forgotten_fails_its_sent_calls_and_goes_on() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let server = start(scratch.path());
+    let (_scratch, server) = start();
     let (address, problem) = (server.address(), br#"{"status": 504, "code": "outcome_unknown"}"#);
     let welcome =
         Frame::Welcome { version: VERSION, credit: 1, max_message_bytes: 0, sequence: 0, types: b"" };
@@ -708,8 +714,7 @@ fn a_call_that_was_sent_and_never_answered_is_reported_as_in_doubt() {
 fn without_the_upgrade_calls_go_over_http_for_good() {
     let stripped = r#"{"status": 400, "code": "bad_request", "detail": "no upgrade"}"#;
     for (status, body) in [("400 Bad Request", stripped), ("403 Forbidden", "<p>No WebSockets</p>")] {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let server = start(scratch.path());
+        let (_scratch, server) = start();
         let (address, upgrades) = (server.address(), Arc::new(AtomicUsize::new(0)));
         let counted = Arc::clone(&upgrades);
         let proxy = listen(move |mut client, _| {
@@ -727,9 +732,9 @@ fn without_the_upgrade_calls_go_over_http_for_good() {
         check_all(send_all(&counter, 3));
         let pending = [(); 3].map(|()| counter.send::<i64>(&1).expect("JSON"));
         assert_eq!(counter.call::<i64>(&1).expect("a reply").reply, 10, "a call overtakes no earlier one");
-        assert_eq!(pending.map(|it| it.wait().expect("a reply").reply), [7, 8, 9]);
+        assert_eq!(pending.map(wait), [7, 8, 9]);
         let echo = counter.request().named("echo").send_query::<String>("hi").expect("JSON");
-        assert_eq!(echo.wait().expect("an answer").reply, "hi");
+        assert_eq!(wait(echo), "hi");
         assert_eq!(upgrades.load(SeqCst), 1);
     }
 }
@@ -738,11 +743,7 @@ fn without_the_upgrade_calls_go_over_http_for_good() {
 fn the_connection_uses_the_token_and_the_certificates_and_carries_large_messages() {
     let scratch = tempfile::tempdir().expect("a directory");
     let path = |name: &str| scratch.path().join(name);
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
-    fs::write(path("certificate.pem"), made.cert.pem()).expect("written");
-    fs::write(path("key.pem"), made.signing_key.serialize_pem()).expect("written");
-    let config = json!({"server": {"tls": {"certificate": path("certificate.pem"), "key": path("key.pem")}}});
-    fs::write(path("server.json"), config.to_string()).expect("written");
+    super::write_tls_config(scratch.path());
     let (secret, token) = Token::generate("test", Role::Write).expect("random numbers");
     let server = builder(&path("data"), "127.0.0.1:0").config(path("server.json")).token(token);
     let server = server.start().expect("started");
@@ -754,7 +755,7 @@ fn the_connection_uses_the_token_and_the_certificates_and_carries_large_messages
     check_all(send_all(&counter, 100));
     let text = "x".repeat(900_000);
     let echoes = [(); 6].map(|()| counter.request().named("echo").send_query::<String>(&text).expect("JSON"));
-    assert!(echoes.into_iter().all(|echo| echo.wait().expect("an answer").reply == text));
+    assert!(echoes.into_iter().all(|echo| wait(echo) == text));
     let reply = counter.call::<i64>(&1).expect("a reply");
     let logged = counter.log().read().from(reply.sequence).events::<serde_json::Value>().next();
     assert_eq!(logged.expect("the call").expect("an event").id, None, "a call over HTTP would have a key");
