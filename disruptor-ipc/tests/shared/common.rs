@@ -44,6 +44,14 @@ impl Other {
         Self { hears: child.stdin.take(), child }
     }
 
+    /// Like [`Self::start`], and waits until the part is ready.
+    #[track_caller]
+    pub(crate) fn ready(part: &str, folder: &Path) -> Self {
+        let mut other = Self::start(part, folder);
+        assert_eq!(other.line(), "ready");
+        other
+    }
+
     /// Returns the next line that the part prints.
     pub(crate) fn line(&mut self) -> String {
         loop {
@@ -81,3 +89,13 @@ impl Other {
 pub(crate) fn folder() -> tempfile::TempDir {
     tempfile::tempdir_in("/dev/shm").expect("a folder in memory")
 }
+
+/// Returns a new directory, and the options for the named ring in it.
+pub(crate) fn place(name: &str) -> (tempfile::TempDir, Options) {
+    let folder = folder();
+    let options = Options::new(name).folder(folder.path());
+    (folder, options)
+}
+
+/// A handler that does nothing.
+pub(crate) fn work(_: &u64, _: i64, _: bool) {}

@@ -5,7 +5,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, place, played, work};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Filter, Poll, Sequence, disruptor};
 use tempfile::TempDir;
@@ -73,9 +73,7 @@ impl Test {
     }
 
     fn start_check(&self) -> Other {
-        let mut check = Other::start("check", self.folder.path());
-        assert_eq!(check.line(), "ready");
-        check
+        Other::ready("check", self.folder.path())
     }
 
     fn start_book(&self) -> (CheckedRunning<Elsewhere, Book>, Receiver<u64>) {
@@ -171,10 +169,9 @@ fn a_handler_that_holds_data_takes_over_a_stage_only_if_told_to() {
 #[test]
 fn a_poller_takes_over_in_the_middle_only_if_told_to() {
     within("a poller takes over in the middle only if told to", || {
-        let (folder, pass) = (folder(), |_: &u64, _: Sequence, _: bool| {});
-        let options = Options::new("numbers").folder(folder.path());
+        let (folder, options) = place("numbers");
         let (mut producer, _running) =
-            Polled { check: pass, book: pass }.pipeline().create(&options).expect("it is free");
+            Polled { check: work, book: work }.pipeline().create(&options).expect("it is free");
         let mut first = Other::start("polling", folder.path());
         producer.publish(|_| {}).expect("it is open");
         assert_eq!(first.line(), "ready");
@@ -192,7 +189,7 @@ fn quick_restart_does_not_hide_a_death_that_ends_the_pipeline() {
         let test = Test::new(OnDeath::End);
         let mut first = test.start_check();
         first.kill();
-        let (check, book) = (|_: &u64, _: Sequence, _: bool| {}, book().0);
+        let (check, book) = (work, book().0);
         let _again = Checked { check, book }.pipeline().attach(&test.options).expect("`book` hasn't ended");
         drop(test.producer);
         let failure = test.running.join().map(drop).expect_err("the death is a failure");
@@ -208,9 +205,7 @@ fn stage_behind_a_released_poller_is_skipped() {
         let polled = Polled { check: Elsewhere, book }.pipeline();
         let (mut producer, running, pollers) = polled.create_with_pollers(options).expect("it is free");
         drop(pollers);
-        let mut check = Other::start("polled", folder.path());
-        assert_eq!(check.line(), "ready");
-        check.kill();
+        Other::ready("polled", folder.path()).kill();
         for number in 0..20 {
             producer.publish(|event| *event = number).expect("it is open");
         }
@@ -227,7 +222,7 @@ fn refused_restart_leaves_the_stage_skipped() {
         let _book = test.start_book();
         test.start_check().kill();
         test.pass(0..2);
-        let (check, book) = (|_: &u64, _: Sequence, _: bool| {}, book().0);
+        let (check, book) = (work, book().0);
         let refused = Checked { check, book }.pipeline().attach(&test.options).map(drop);
         assert!(matches!(refused, Err(Error::Owned { .. })), "{refused:?}");
         test.pass(2..200);
@@ -241,8 +236,7 @@ fn refused_restart_leaves_the_stage_skipped() {
 #[test]
 fn released_poller_does_not_come_back() {
     within("released poller does not come back", || {
-        let folder = folder();
-        let options = Options::new("numbers").folder(folder.path());
+        let (_folder, options) = place("numbers");
         let polled = || Polled { check: Elsewhere, book: Elsewhere }.pipeline();
         let (mut producer, _running) = polled().create(&options).expect("it is free");
         drop(polled().attach_with_pollers(&options).expect("it attaches"));
@@ -263,13 +257,11 @@ fn skipped_poller_comes_back_where_the_skipping_ends() {
         // Another process must keep skipping the dead stage's events until the restarted poller takes over.
         // This race occurs only in some rounds, so repeat the test.
         for _ in 0..10 {
-            let (folder, pass) = (folder(), |_: &u64, _: Sequence, _: bool| {});
+            let folder = folder();
             let options = Options::new("numbers").folder(folder.path()).on_death("look", OnDeath::Skip);
             let (mut producer, running) =
-                Polled { check: pass, book: pass }.pipeline().create(&options).expect("it is free");
-            let mut first = Other::start("poller", folder.path());
-            assert_eq!(first.line(), "ready");
-            first.kill();
+                Polled { check: work, book: work }.pipeline().create(&options).expect("it is free");
+            Other::ready("poller", folder.path()).kill();
             thread::spawn(move || (0..).try_for_each(|n| producer.publish(|event| *event = n).map(drop)));
             while running.monitor().published() < 100 {
                 thread::yield_now();

@@ -4,14 +4,12 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, place, played, work};
 use disruptor_ipc::{Died, Elsewhere, OnDeath, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Sequence, disruptor};
 use testkit::within;
 
 disruptor! { struct Line; event: u64; ring: 8; < first -> second > }
-
-fn work(_: &u64, _: Sequence, _: bool) {}
 
 #[test]
 fn part() {
@@ -40,8 +38,7 @@ fn death_that_ends_the_pipeline_ends_the_other_stages_of_that_process() {
             let options = Options::new("line").folder(folder.path()).on_death(stage, OnDeath::End);
             let line = Line { first: Elsewhere, second: Elsewhere }.pipeline();
             let (_producer, running) = line.create(options).expect("it is free");
-            let mut both = Other::start("both", folder.path());
-            assert_eq!(both.line(), "ready");
+            let mut both = Other::ready("both", folder.path());
             both.kill();
             let failure = running.join().map(drop).expect_err("a process has died");
             assert_eq!((failure.stage(), Died::of(&failure)), (stage, Some(Died { pid: both.child.id() })));
@@ -53,8 +50,7 @@ fn death_that_ends_the_pipeline_ends_the_other_stages_of_that_process() {
 fn death_of_the_producer_that_ends_the_pipeline_ends_the_stages_of_its_process() {
     within("a death of the producer and a stage", || {
         let folder = folder();
-        let mut gateway = Other::start("gateway", folder.path());
-        assert_eq!(gateway.line(), "ready");
+        let mut gateway = Other::ready("gateway", folder.path());
         let line = Line { first: Elsewhere, second: work }.pipeline();
         let running = line.attach(Options::new("line").folder(folder.path())).expect("it attaches");
         gateway.kill();
@@ -68,8 +64,7 @@ fn death_of_the_producer_that_ends_the_pipeline_ends_the_stages_of_its_process()
 fn failed_stage_does_not_run_again() {
     disruptor! { struct Fork; event: u64; ring: 8; < (slow, fails) > }
     within("a restart after a failure", || {
-        let folder = folder();
-        let options = Options::new("fork").folder(folder.path());
+        let (_folder, options) = place("fork");
         let (go, waits) = mpsc::channel::<()>();
         let slow = move |_: &u64, _: Sequence, _: bool| assert!(waits.recv().is_err());
         let (mut producer, running) =
@@ -99,16 +94,13 @@ fn failed_stage_does_not_run_again() {
 #[test]
 fn dead_process_never_looks_alive_again() {
     within("looks at a death", || {
-        let folder = folder();
-        let options = Options::new("line").folder(folder.path());
+        let (folder, options) = place("line");
         let line = Line { first: Elsewhere, second: Elsewhere }.pipeline();
         let _started = line.create(&options).expect("it is free");
         let ring = Ring::open(&options).expect("it is there");
         let status = || ring.owners()[1].status;
         for _ in 0..10 {
-            let mut both = Other::start("both", folder.path());
-            assert_eq!(both.line(), "ready");
-            both.kill();
+            Other::ready("both", folder.path()).kill();
             while status() != Status::Dead {
                 thread::yield_now();
             }
@@ -125,8 +117,7 @@ fn dead_process_never_looks_alive_again() {
 fn poller_that_has_ended_does_not_come_back() {
     disruptor! { struct Polled; event: u64; ring: 8; read(&*) { poll: end }; < (slow, read) > }
     within("a poller after its end", || {
-        let folder = folder();
-        let options = Options::new("polled").folder(folder.path());
+        let (_folder, options) = place("polled");
         let pipeline = || Polled { slow: Elsewhere }.pipeline();
         let (mut producer, _running) = pipeline().create(&options).expect("it is free");
         producer.publish(|_| {}).expect("it is open");

@@ -9,7 +9,7 @@ use disruptor_journal::{Error, Journal, Reader};
 use disruptor_pipeline::{All, disruptor};
 use testkit::until;
 
-use crate::common::{LIMIT, Other, options, played};
+use crate::common::{LIMIT, Other, options, played, work};
 
 disruptor! { struct Bank; event: u64; ring: 64; wait: Blocking; < journal -> business > }
 
@@ -30,8 +30,6 @@ fn stored(folder: &Path) -> Vec<u64> {
     let replay = Reader::open(directory(folder)).expect("a journal").replay(0).expect("all events");
     replay.map(|event| u64::from_le_bytes(event.expect("whole").1.try_into().expect("a number"))).collect()
 }
-
-fn ignore(_: &u64, _: i64, _: bool) {}
 
 /// Kills the process at the end of the batch that reaches this event. At that point the journal has stored
 /// the batch, but the stage's cursor hasn't advanced.
@@ -97,7 +95,7 @@ fn a_restarted_journal_stores_each_event_once() {
     let mut expected = Vec::new();
     // The second ring has the same name and sequences as the first, but new events.
     for _ in 0..2 {
-        let pipeline = Bank { journal: Elsewhere, business: ignore }.pipeline();
+        let pipeline = Bank { journal: Elsewhere, business: work }.pipeline();
         let (mut producer, running) =
             pipeline.create(Options::new("bank").folder(folder.path())).expect("created");
         // The first process dies in the first batch. The others die in a redelivered batch.
@@ -140,7 +138,7 @@ fn so_does_a_closure_between_fused_stages_wherever_the_thread_dies() {
 #[test]
 fn a_journal_that_was_changed_meanwhile_stops_the_pipeline() {
     let folder = tempfile::tempdir().expect("a folder");
-    let pipeline = Bank { journal: Elsewhere, business: ignore }.pipeline();
+    let pipeline = Bank { journal: Elsewhere, business: work }.pipeline();
     let (mut producer, running) =
         pipeline.create(Options::new("bank").folder(folder.path())).expect("created");
     producer.publish(|slot| *slot = 1).expect("open");
@@ -201,7 +199,7 @@ fn the_stages_of_other_processes_know_the_replayed_events() {
     let replay =
         || disruptor_journal::Reader::open(&directory).and_then(|it| it.replay(0)).expect("two events");
     let options = disruptor_ipc::Options::new("replayed").folder(folder.path());
-    let pipeline = Bank { journal: ignore, business: Elsewhere }.pipeline();
+    let pipeline = Bank { journal: work, business: Elsewhere }.pipeline();
     let (mut producer, running) = pipeline.create(&options).expect("created");
     let (send, seen) = std::sync::mpsc::channel();
     let business =

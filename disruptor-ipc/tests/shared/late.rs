@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::common::{LIMIT, Other, folder, options, played};
-use disruptor_ipc::{Elsewhere, Error, Late, Observer, Options, Owner, Processes, Ring, Status, Tap, Watch};
+use crate::common::{LIMIT, Other, options, place, played, work};
+use disruptor_ipc::{Elsewhere, Error, Late, Observer, Owner, Processes, Ring, Status, Tap, Watch};
 use disruptor_pipeline::{JoinError, Poll, disruptor};
 use testkit::within;
 
@@ -29,7 +29,6 @@ disruptor! {
 /// The entry point of a child process. Does nothing unless the environment names a part.
 #[test]
 fn part() {
-    let work = |_: &u64, _: i64, _: bool| {};
     match played().as_deref() {
         Some("first") => {
             let running = Line { first: work, second: Elsewhere }.pipeline().attach(options("line"));
@@ -63,11 +62,10 @@ fn only(waits_for: &[Owner]) -> (Option<&str>, u32, Status) {
 #[test]
 fn producer_learns_which_process_keeps_the_ring_full() {
     within("producer learns which process keeps the ring full", || {
-        let folder = folder();
-        let place = Options::new("line").folder(folder.path());
-        let line = Line { first: Elsewhere, second: |_: &u64, _: i64, _: bool| {} }.pipeline();
-        let (mut producer, running) = line.create(&place).expect("it is free");
-        let ring = Ring::open(&place).expect("it is there");
+        let (folder, options) = place("line");
+        let line = Line { first: Elsewhere, second: work }.pipeline();
+        let (mut producer, running) = line.create(&options).expect("it is free");
+        let ring = Ring::open(&options).expect("it is there");
         let mut late = || loop {
             // Accept the error only once `first` is a full ring behind. Before that, a slow `second` may also
             // be blocking the producer.
@@ -80,9 +78,8 @@ fn producer_learns_which_process_keeps_the_ring_full() {
         assert_eq!(only(&absent.waits_for), (Some("first"), 0, Status::Absent));
         assert!(absent.to_string().ends_with("stage `first` has no process yet: start it"), "{absent}");
 
-        let mut first = Other::start("first", folder.path());
+        let mut first = Other::ready("first", folder.path());
         let pid = first.child.id();
-        assert_eq!(first.line(), "ready");
         first.stop();
         let stopped = late();
         assert_eq!(only(&stopped.waits_for), (Some("first"), pid, Status::Stopped));
@@ -116,14 +113,12 @@ fn producer_learns_which_process_keeps_the_ring_full() {
 #[test]
 fn join_learns_which_process_has_the_producer() {
     within("join learns which process has the producer", || {
-        let folder = folder();
-        let mut other = Other::start("producer", folder.path());
+        let (folder, options) = place("line");
+        let mut other = Other::ready("producer", folder.path());
         let pid = other.child.id();
-        assert_eq!(other.line(), "ready");
-        let place = Options::new("line").folder(folder.path());
-        let work = |_: &u64, _: i64, _: bool| {};
-        let running = Line { first: work, second: work }.pipeline().attach(&place).expect("it attaches");
-        let ring = Ring::open(&place).expect("it is there");
+
+        let running = Line { first: work, second: work }.pipeline().attach(&options).expect("it attaches");
+        let ring = Ring::open(&options).expect("it is there");
         let late = running.join_within(SHORT).map(drop).map_err(|error| ring.explain(error));
         let late = late.expect_err("the producer is there");
         assert_eq!(only(&late.waits_for), (None, pid, Status::Alive));
@@ -137,11 +132,10 @@ fn join_learns_which_process_has_the_producer() {
 #[test]
 fn poller_learns_which_process_it_waits_for() {
     within("poller learns which process it waits for", || {
-        let folder = folder();
-        let place = Options::new("polled").folder(folder.path());
-        let polled = Polled { work: Elsewhere }.pipeline().create_with_pollers(&place);
+        let (_folder, options) = place("polled");
+        let polled = Polled { work: Elsewhere }.pipeline().create_with_pollers(&options);
         let (mut producer, _running, mut pollers) = polled.expect("it is free");
-        let ring = Ring::open(&place).expect("it is there");
+        let ring = Ring::open(&options).expect("it is there");
         let idle = pollers.read.poll_within(SHORT, |_, _, _| {}).expect("it is open");
         assert_eq!((idle, only(&ring.waits_for())), (Poll::Idle, (None, std::process::id(), Status::Alive)));
         producer.publish(|event| *event = 1).expect("it is open");
@@ -153,15 +147,14 @@ fn poller_learns_which_process_it_waits_for() {
 #[test]
 fn observer_learns_which_process_has_died() {
     within("observer learns which process has died", || {
-        let folder = folder();
-        let mut tap = Other::start("tap", folder.path());
-        assert_eq!(tap.line(), "ready");
-        let place = Options::new("tap").folder(folder.path());
-        let mut observer = Observer::<u64>::open(Watch::new(&place).starting_at(0)).expect("it is there");
+        let (folder, options) = place("tap");
+        let mut tap = Other::ready("tap", folder.path());
+
+        let mut observer = Observer::<u64>::open(Watch::new(&options).starting_at(0)).expect("it is there");
         let seen = observer.next(LIMIT).expect("it is open").expect("in time");
         assert_eq!(seen.event, 7);
         tap.kill();
-        let _restarted = Tap::<u64>::create(&place, 16).expect("it is free");
+        let _restarted = Tap::<u64>::create(&options, 16).expect("it is free");
         let died = loop {
             // The death must be detected even if each wait is shorter than the interval between liveness
             // checks.

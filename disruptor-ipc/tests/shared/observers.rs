@@ -4,7 +4,7 @@
 use std::thread;
 use std::time::Duration;
 
-use crate::common::LIMIT;
+use crate::common::{LIMIT, Other, place};
 use disruptor_ipc::{Error, Observer, Options, Shareable, Tap, TapFile, Watch};
 use disruptor_pipeline::{Filter, Handler as _, disruptor};
 use testkit::within;
@@ -21,18 +21,16 @@ fn event(number: u64) -> Event {
     Event { small: number as u8, number, last: !number as u16 }
 }
 
-fn place() -> (tempfile::TempDir, Options) {
-    let folder = crate::common::folder();
-    let options = Options::new("events").folder(folder.path());
-    (folder, options)
+fn tap_of(options: &Options) -> Tap<Event> {
+    Tap::create(options, 16).expect("it is free")
 }
 
-/// Publishes this many events through a tap with `slots` slots, in batches of at most 16.
-fn publish(options: &Options, slots: usize, events: u64) {
-    let tap = Tap::<Event>::create(options, slots).expect("it is free");
-    publish_through(tap, events);
+/// Returns the sequence of the next event, if there is one, and the number of missed events.
+fn next_now(observer: &mut Observer<u64>) -> Option<(i64, u64)> {
+    observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed))
 }
 
+/// Publishes this many events through a tap, in batches of at most 16.
 fn publish_through(tap: Tap<Event>, events: u64) {
     let pipeline = disruptor! { event: Event; ring: 16; < tap > };
     let published = pipeline.run(|producer| {
@@ -44,8 +42,8 @@ fn publish_through(tap: Tap<Event>, events: u64) {
 #[test]
 fn observer_that_holds_back_the_pipeline_gets_every_event() {
     within("observer that holds back the pipeline gets every event", || {
-        let (_folder, options) = place();
-        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let (_folder, options) = place("events");
+        let tap = tap_of(&options);
         let watch = Watch::new(&options).holds_back(LIMIT);
         let mut observers = [0; 3].map(|_| Observer::<Event>::open(watch.clone()).expect("there is a seat"));
         thread::scope(|scope| {
@@ -69,8 +67,8 @@ fn observer_that_holds_back_the_pipeline_gets_every_event() {
 #[test]
 fn observer_that_holds_nothing_back_is_told_what_it_missed() {
     within("observer that holds nothing back is told what it missed", || {
-        let (_folder, options) = place();
-        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let (_folder, options) = place("events");
+        let tap = tap_of(&options);
         let mut observer = Observer::<Event>::open(&options).expect("it is there");
         thread::scope(|scope| {
             scope.spawn(|| publish_through(tap, 200_000));
@@ -89,8 +87,8 @@ fn observer_that_holds_nothing_back_is_told_what_it_missed() {
 #[test]
 fn observer_that_holds_back_too_long_is_left_behind() {
     within("observer that holds back too long is left behind", || {
-        let (_folder, options) = place();
-        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let (_folder, options) = place("events");
+        let tap = tap_of(&options);
         let watch = Watch::new(&options).holds_back(Duration::from_millis(20));
         let mut observer = Observer::<Event>::open(watch).expect("there is a seat");
         assert!(observer.holds_back());
@@ -104,7 +102,7 @@ fn observer_that_holds_back_too_long_is_left_behind() {
 #[test]
 fn observer_begins_where_it_wants() {
     within("observer begins where it wants", || {
-        let (_folder, options) = place();
+        let (_folder, options) = place("events");
         let tap = Tap::<Event>::create(&options, 64).expect("it is free");
         // Open both observers before publishing, because the tap's file is removed when the stream ends.
         let from = |sequence| {
@@ -126,8 +124,8 @@ fn observer_begins_where_it_wants() {
 #[test]
 fn second_tap_and_other_events_are_refused() {
     within("second tap and other events are refused", || {
-        let (_folder, options) = place();
-        let _tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let (_folder, options) = place("events");
+        let _tap = tap_of(&options);
         assert!(matches!(Tap::<Event>::create(&options, 16), Err(Error::Owned { .. })));
         let Err(Error::Differs { there, here, .. }) = Observer::<u64>::open(&options) else {
             panic!("refused")
@@ -139,21 +137,21 @@ fn second_tap_and_other_events_are_refused() {
 #[test]
 fn tap_without_observers_waits_for_nobody() {
     within("tap without observers waits for nobody", || {
-        let (_folder, options) = place();
-        publish(&options, 2, 10_000);
+        let (_folder, options) = place("events");
+        publish_through(Tap::create(&options, 2).expect("it is free"), 10_000);
     });
 }
 
 #[test]
 fn observer_behind_a_filter_misses_nothing() {
     within("observer behind a filter misses nothing", || {
-        let (_folder, options) = place();
+        let (_folder, options) = place("events");
         // The filter creates short gaps, and gaps that are longer than the tap's ring.
         let is_kept = |number: &u64| number % 3 == 1 && number % 100 < 50;
         let keep = move |event: &Event, _: i64, _: bool| {
             if is_kept(&event.number) { Filter::Pass } else { Filter::Withhold }
         };
-        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let tap = tap_of(&options);
         let mut observer = Observer::<Event>::open(Watch::new(&options).holds_back(LIMIT)).expect("a seat");
         let (mut producer, running) =
             disruptor! { event: Event; < keep -> tap > }.spawn().expect("it starts");
@@ -170,13 +168,11 @@ fn observer_behind_a_filter_misses_nothing() {
 
 #[test]
 fn observer_starts_at_a_sequence_of_a_stream_with_gaps() {
-    let (_folder, options) = place();
+    let (_folder, options) = place("events");
     let mut tap = Tap::<u64>::create(&options, 8).expect("it is free");
     let from =
         |sequence| Observer::<u64>::open(Watch::new(&options).starting_at(sequence)).expect("it opens");
-    let first = |mut observer: Observer<u64>| {
-        observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed))
-    };
+    let first = |mut observer: Observer<u64>| next_now(&mut observer);
     let early = from(105);
     // These sequences simulate a restart, and an upstream filter.
     for sequence in [100, 101, 110, 111, 500] {
@@ -193,7 +189,7 @@ fn observer_starts_at_a_sequence_of_a_stream_with_gaps() {
 #[test]
 fn observer_waits_for_its_tap_if_it_may() {
     within("observer waits for its tap if it may", || {
-        let (_folder, options) = place();
+        let (_folder, options) = place("events");
         let waits = options.clone().wait(LIMIT);
         let observer = thread::spawn(move || Observer::<u64>::open(waits).map(drop));
         let late = Observer::<u64>::open(options.clone().wait(Duration::from_millis(20)));
@@ -206,7 +202,7 @@ fn observer_waits_for_its_tap_if_it_may() {
 #[test]
 fn tap_of_version_1_is_refused_by_observers_and_replaced_by_a_new_tap() {
     use std::os::unix::fs::FileExt as _;
-    let (folder, options) = place();
+    let (folder, options) = place("events");
     drop(Tap::<u64>::create(&options, 8).expect("it is free"));
     let file = std::fs::File::options().write(true).open(folder.path().join("disruptor-tap.events"));
     file.expect("it is left").write_all_at(&1_u32.to_ne_bytes(), 8).expect("the version is there");
@@ -219,7 +215,7 @@ fn tap_of_version_1_is_refused_by_observers_and_replaced_by_a_new_tap() {
 /// The tap is in the middle of a long batch when the observer asks for the oldest events.
 #[test]
 fn observer_that_joins_in_a_batch_misses_nothing_after_its_first_event() {
-    let (_folder, options) = place();
+    let (_folder, options) = place("events");
     let mut tap = Tap::<u64>::create(&options, 8).expect("it is free");
     let mut copy = |sequences: std::ops::Range<i64>, batch: Option<usize>| {
         batch.into_iter().for_each(|size| tap.on_batch_start(size, 0));
@@ -228,8 +224,7 @@ fn observer_that_joins_in_a_batch_misses_nothing_after_its_first_event() {
     copy(0..9, Some(14));
     let mut observer =
         Observer::<u64>::open(Watch::new(&options).starting_at(0).holds_back(LIMIT)).expect("a seat");
-    let mut next =
-        || observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed));
+    let mut next = || next_now(&mut observer);
     let (first, missed) = next().expect("an event");
     assert_eq!(missed, first as u64);
     copy(9..14, None);
@@ -247,8 +242,8 @@ fn idle_observer_sleeps_until_the_tap_wakes_it() {
         count.expect("Linux counts them").trim().parse::<u32>().expect("a number")
     };
     within("an idle observer", move || {
-        let (_folder, options) = place();
-        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
+        let (_folder, options) = place("events");
+        let tap = tap_of(&options);
         let mut observer = Observer::<Event>::open(&options).expect("it is there");
         let before = sleeps();
         assert_eq!(observer.next(Duration::from_millis(300)).expect("it is open"), None);
@@ -261,7 +256,7 @@ fn idle_observer_sleeps_until_the_tap_wakes_it() {
 
 #[test]
 fn tap_that_is_too_large_is_refused() {
-    let (_folder, options) = place();
+    let (_folder, options) = place("events");
     for slots in [1 << 60, usize::MAX] {
         let said = Tap::<u64>::create(&options, slots).expect_err("no memory is that large").to_string();
         assert!(said.contains("slots are too many"), "{said}");
@@ -282,10 +277,9 @@ fn part() {
 #[test]
 fn observer_whose_process_dies_is_left_behind_before_its_limit() {
     within("a dead observer", || {
-        let (folder, options) = place();
-        let tap = Tap::<Event>::create(&options, 16).expect("it is free");
-        let mut observer = crate::common::Other::start("observer", folder.path());
-        assert_eq!(observer.line(), "ready");
+        let (folder, options) = place("events");
+        let tap = tap_of(&options);
+        let mut observer = Other::ready("observer", folder.path());
         let file = TapFile::open(&options).expect("it is there");
         let publishes = thread::spawn(|| publish_through(tap, 100));
         while file.copied() < 16 {
@@ -300,7 +294,7 @@ fn observer_whose_process_dies_is_left_behind_before_its_limit() {
 
 #[test]
 fn observer_that_resumes_gets_the_first_events_of_a_restarted_tap() {
-    let (_folder, options) = place();
+    let (_folder, options) = place("events");
     let run = |events: i64| {
         let mut tap = Tap::<u64>::create(&options, 64).expect("it is free");
         tap.on_start();
@@ -310,7 +304,7 @@ fn observer_that_resumes_gets_the_first_events_of_a_restarted_tap() {
     let first = |sequence| {
         let mut observer =
             Observer::<u64>::open(Watch::new(&options).starting_at(sequence)).expect("it opens");
-        observer.next(Duration::ZERO).expect("it is open").map(|seen| (seen.sequence, seen.missed))
+        next_now(&mut observer)
     };
     // These taps leave their files behind, as dead ones do.
     drop(run(10));

@@ -7,11 +7,9 @@ use std::time::Duration;
 use disruptor_ipc::{Elsewhere, Error, Options, Processes, Ring, Tap};
 use disruptor_pipeline::disruptor;
 
-use crate::common::LIMIT;
+use crate::common::{LIMIT, work};
 
 disruptor! { struct Ticks; event: u64; ring: 8; wait: Blocking; < first -> second > }
-
-fn ignore(_: &u64, _: i64, _: bool) {}
 
 #[test]
 fn rings_and_taps_get_their_mode_and_group() {
@@ -20,7 +18,7 @@ fn rings_and_taps_get_their_mode_and_group() {
     // Only root can give a file to any group.
     let group = if own.uid() == 0 { 4_711 } else { own.gid() };
     let options = |name| Options::new(name).folder(folder.path());
-    let create = |options| Ticks { first: ignore, second: ignore }.pipeline().create(options);
+    let create = |options| Ticks { first: work, second: work }.pipeline().create(options);
     let _private = create(options("private")).expect("created");
     let _shared = create(options("shared").mode(0o660).group(group)).expect("created");
     let _tap = Tap::<u64>::create(options("shared").mode(0o666).group(group), 8).expect("created");
@@ -39,7 +37,7 @@ fn a_removed_file_is_named_as_the_cause() {
     let folder = tempfile::tempdir().expect("a folder");
     let options = Options::new("ticks").folder(folder.path());
     let (mut producer, _running) =
-        Ticks { first: ignore, second: Elsewhere }.pipeline().create(&options).expect("created");
+        Ticks { first: work, second: Elsewhere }.pipeline().create(&options).expect("created");
     let ring = Ring::open(&options).expect("it is there");
     producer.publish_each(8, |_, _| {}).expect("there is room");
     let mut explain = || {
@@ -52,6 +50,6 @@ fn a_removed_file_is_named_as_the_cause() {
     fs::remove_file(folder.path().join("disruptor.ticks")).expect("removed");
     assert!(ring.is_removed() && explain().contains("file was removed"));
     assert!(matches!(ring.wait_ready(LIMIT), Err(Error::Removed { .. })));
-    let stage = Ticks { first: Elsewhere, second: ignore }.pipeline().attach(&options);
+    let stage = Ticks { first: Elsewhere, second: work }.pipeline().attach(&options);
     assert!(stage.expect_err("there is no file").to_string().contains("file was removed"));
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::common::{LIMIT, Other, folder, options, played};
+use crate::common::{LIMIT, Other, folder, options, place, played};
 use disruptor_ipc::{Died, Elsewhere, Error, OnDeath, Options, Processes, Ring, Shareable, Status, Text};
 use disruptor_pipeline::{PollError, Poller, TryPublishError, disruptor};
 use testkit::within;
@@ -89,6 +89,10 @@ fn double(number: &u64, doubled: &mut u64) {
     *doubled = 2 * number;
 }
 
+fn doubling() -> Trades<Double, Elsewhere> {
+    Trades { double, book: Elsewhere }
+}
+
 /// Prints each event that it gets.
 fn print(trade: &Trade, sequence: i64, _: bool) {
     println!("{sequence}: {} {} {}", trade.number, trade.doubled, trade.text);
@@ -106,8 +110,8 @@ fn part() {
             println!("joined");
         }
         Some("publish") => {
-            let trades = Trades { double: double as Double, book: Elsewhere };
-            let (mut producer, running) = trades.pipeline().create(options("trades")).expect("it is free");
+            let (mut producer, running) =
+                doubling().pipeline().create(options("trades")).expect("it is free");
             println!("ready");
             for line in std::io::stdin().lines() {
                 let number = line.expect("a line").parse().expect("a number");
@@ -168,11 +172,10 @@ fn lines_until_joined(part: &mut Other) -> Vec<u64> {
 #[test]
 fn stage_in_another_process_gets_every_event_as_the_stage_before_left_it() {
     within("stage in another process gets every event as the stage before left it", || {
-        let folder = folder();
+        let (folder, options) = place("trades");
         let mut book = Other::start("book", folder.path());
-        let trades = Trades { double: double as Double, book: Elsewhere };
-        let options = Options::new("trades").folder(folder.path());
-        let (mut producer, running) = trades.pipeline().create(&options).expect("it starts");
+
+        let (mut producer, running) = doubling().pipeline().create(&options).expect("it starts");
         let ring = Ring::open(&options).expect("it is there");
         ring.wait_ready(LIMIT).expect("the other process comes");
         assert_eq!(book.line(), "ready");
@@ -206,17 +209,15 @@ fn stage_in_another_process_gets_every_event_as_the_stage_before_left_it() {
 #[test]
 fn second_owner_is_refused_and_told_who_the_first_is() {
     within("second owner is refused and told who the first is", || {
-        let folder = folder();
-        let mut first = Other::start("publish", folder.path());
-        assert_eq!(first.line(), "ready");
-        let options = Options::new("trades").folder(folder.path());
-        let again = Trades { double: double as Double, book: Elsewhere };
-        let Err(Error::Owned { owner, .. }) = again.pipeline().create(&options).map(drop) else {
+        let (folder, options) = place("trades");
+        let first = Other::ready("publish", folder.path());
+
+        let Err(Error::Owned { owner, .. }) = doubling().pipeline().create(&options).map(drop) else {
             panic!("refused")
         };
         assert_eq!((owner.stage, owner.pid, owner.status), (None, first.child.id(), Status::Alive));
-        let again = Trades { double: double as Double, book: Elsewhere };
-        let Err(error) = again.pipeline().attach(&options).map(drop) else { panic!("refused") };
+
+        let Err(error) = doubling().pipeline().attach(&options).map(drop) else { panic!("refused") };
         assert!(
             error.to_string().contains(&format!("stage `double` is in process {}", first.child.id())),
             "{error}"
@@ -227,12 +228,9 @@ fn second_owner_is_refused_and_told_who_the_first_is() {
 #[test]
 fn restarted_producer_goes_on_behind_the_last_published_event() {
     within("restarted producer goes on behind the last published event", || {
-        let folder = folder();
-        let options = Options::new("trades").folder(folder.path());
-        let mut publisher = Other::start("publish", folder.path());
-        assert_eq!(publisher.line(), "ready");
-        let mut book = Other::start("book", folder.path());
-        assert_eq!(book.line(), "ready");
+        let (folder, options) = place("trades");
+        let mut publisher = Other::ready("publish", folder.path());
+        let mut book = Other::ready("book", folder.path());
         for number in 0..5 {
             publisher.say(&(100 + number).to_string());
             assert_eq!(publisher.line(), number.to_string());
@@ -240,8 +238,7 @@ fn restarted_producer_goes_on_behind_the_last_published_event() {
         publisher.kill();
         let ring = Ring::open(&options).expect("it is still there");
         assert_eq!(ring.owners()[0].status, Status::Dead);
-        let mut publisher = Other::start("publish", folder.path());
-        assert_eq!(publisher.line(), "ready");
+        let mut publisher = Other::ready("publish", folder.path());
         publisher.say("105");
         assert_eq!(publisher.line(), "5");
         drop(publisher.hears.take());
@@ -258,10 +255,9 @@ fn with_book(
     then: OnDeath,
 ) -> (TradesProducer, TradesRunning<Double, Elsewhere>, Other) {
     let options = Options::new("trades").folder(folder).resume().on_death("book", then);
-    let trades = Trades { double: double as Double, book: Elsewhere };
-    let (producer, running) = trades.pipeline().create(&options).expect("it starts");
-    let mut book = Other::start("book", folder);
-    assert_eq!(book.line(), "ready");
+
+    let (producer, running) = doubling().pipeline().create(&options).expect("it starts");
+    let book = Other::ready("book", folder);
     (producer, running, book)
 }
 
@@ -297,8 +293,7 @@ fn restarted_stage_gets_every_event_that_it_had_not_handled() {
 
 #[test]
 fn process_with_another_declaration_is_refused_and_told_what_differs() {
-    let folder = folder();
-    let options = Options::new("trades").folder(folder.path());
+    let (_folder, options) = place("trades");
     let trades = Trades { double: Elsewhere, book: Elsewhere };
     let (_producer, _running) = trades.pipeline().create(&options).expect("it starts");
     let differs = |error| match error {
@@ -321,8 +316,7 @@ fn process_with_another_declaration_is_refused_and_told_what_differs() {
 #[test]
 fn monitor_in_each_process_sees_the_stages_of_all() {
     within("monitor in each process sees the stages of all", || {
-        let folder = folder();
-        let options = Options::new("trades").folder(folder.path());
+        let (_folder, options) = place("trades");
         let trades = || Trades { double: double as Double, book: |_: &Trade, _: i64, _: bool| {} }.pipeline();
         // This process uses the ring twice, with separate mappings, as if it were two processes.
         let (mut producer, one) = trades().create(options.clone().stages(["double"])).expect("it starts");
@@ -463,8 +457,7 @@ fn process_that_is_stopped_counts_as_alive() {
 #[test]
 fn stage_that_died_while_it_wrote_gets_valid_events_again() {
     within("stage that died while it wrote gets valid events again", || {
-        let folder = folder();
-        let options = Options::new("grades").folder(folder.path());
+        let (folder, options) = place("grades");
         let show = |event: &Graded, _: i64, _: bool| assert_eq!(event.grade, Grade::Good);
         let grades = Grades { grade: Elsewhere, show };
         let (mut producer, running) = grades.pipeline().create(&options).expect("it starts");
@@ -484,9 +477,8 @@ fn stage_that_died_while_it_wrote_gets_valid_events_again() {
 #[test]
 fn ring_that_was_given_up_before_the_first_event_is_replaced() {
     within("ring that was given up before the first event is replaced", || {
-        let folder = folder();
-        let options = Options::new("trades").folder(folder.path());
-        let trades = || Trades { double: double as Double, book: Elsewhere }.pipeline();
+        let (folder, options) = place("trades");
+        let trades = || doubling().pipeline();
         drop(trades().create(&options).expect("it is free"));
         assert_eq!(Ring::list_in(folder.path()).expect("a folder"), ["trades"]);
         // The inspector stays open. That must not prevent replacing the ring.

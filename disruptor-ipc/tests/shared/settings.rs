@@ -5,12 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::folder;
+use crate::common::{folder, place, work};
 use disruptor_ipc::{Elsewhere, Error, Options, Processes, Ring, Status};
 use disruptor_pipeline::{Running, Sequence, SpawnError, disruptor};
 use testkit::within;
-
-fn work(_: &u64, _: Sequence, _: bool) {}
 
 disruptor! { struct Pair; event: u64; ring: 8; < first -> second > }
 
@@ -32,8 +30,7 @@ fn two_cores() -> Option<[usize; 2]> {
 fn each_stage_gets_its_own_core_of_the_list() {
     let Some(list) = two_cores() else { return testkit::skip("this needs two cores") };
     let _alone = CORES.lock();
-    let folder = folder();
-    let options = Options::new("pair").folder(folder.path());
+    let (_folder, options) = place("pair");
     let creator = Pair { first: work, second: Elsewhere }.pipeline().cores(list);
     let (producer, first) = creator.create(&options).expect("it is free");
     let other = || Pair { first: Elsewhere, second: work }.pipeline();
@@ -53,8 +50,7 @@ fn chosen_cores_differ_between_processes() {
     let (pinned, _) = whole
         .run(|producer| producer.monitor().plan().threads.iter().filter_map(|thread| thread.core).count())
         .expect("no stage fails");
-    let folder = folder();
-    let options = Options::new("pair").folder(folder.path());
+    let (_folder, options) = place("pair");
     let creator = Pair { first: work, second: Elsewhere }.pipeline().auto_cores();
     let (_producer, first) = creator.create(&options).expect("it is free");
     let other = Pair { first: Elsewhere, second: work }.pipeline().auto_cores();
@@ -88,8 +84,7 @@ fn process_whose_waits_or_threads_differ_is_refused() {
         producer_wait: Blocking;
         < first -> second >
     }
-    let folder = folder();
-    let options = Options::new("pair").folder(folder.path());
+    let (_folder, options) = place("pair");
     let creator = Yields { first: Elsewhere, second: Elsewhere }.pipeline();
     let (_producer, _running) = creator.create(&options).expect("it is free");
     let differs = |attached| match attached {
@@ -131,8 +126,7 @@ fn clear_runs_with_the_stage_whose_thread_it_shares() {
         < first -> second >
     }
     within("clear on a shared thread", || {
-        let folder = folder();
-        let options = Options::new("line").folder(folder.path());
+        let (_folder, options) = place("line");
         let creator = Line { first: work, second: Elsewhere }.pipeline();
         let (mut producer, first) = creator.create(&options).expect("it is free");
         let other = Line { first: work, second: work }.pipeline();
@@ -150,8 +144,7 @@ fn clear_with_a_thread_of_its_own_runs_with_the_producer() {
     static CLEARED: AtomicU64 = AtomicU64::new(0);
     disruptor! { struct Fork; event: u64; ring: 8; clear: |number| take(&CLEARED, number); < (left, right) > }
     within("clear on its own thread", || {
-        let folder = folder();
-        let options = Options::new("fork").folder(folder.path());
+        let (_folder, options) = place("fork");
         let creator = Fork { left: work, right: work }.pipeline();
         let (mut producer, left) = creator.create(options.clone().stages(["left"])).expect("it is free");
         let right = Fork { left: Elsewhere, right: work }.pipeline().attach(&options).expect("it attaches");
@@ -165,8 +158,7 @@ fn clear_with_a_thread_of_its_own_runs_with_the_producer() {
 #[test]
 fn dropped_events_are_counted_for_all_processes() {
     disruptor! { struct Feed; event: u64; ring: 8; overflow: drop_newest; < first -> second > }
-    let folder = folder();
-    let options = Options::new("feed").folder(folder.path());
+    let (_folder, options) = place("feed");
     let creator = Feed { first: Elsewhere, second: Elsewhere }.pipeline();
     let (mut producer, _running) = creator.create(&options).expect("it is free");
     let other = Feed { first: work, second: Elsewhere }.pipeline().attach(&options).expect("it attaches");
@@ -190,8 +182,7 @@ fn policies_for_errors_work_in_the_process_of_their_stage() {
         < skips -> withholds -> retries -> last >
     }
     within("policies", || {
-        let folder = folder();
-        let options = Options::new("picky").folder(folder.path());
+        let (_folder, options) = place("picky");
         let refuse = |bad: u64| {
             move |number: &u64, _: Sequence, _: bool| if *number == bad { Err("bad") } else { Ok(()) }
         };
@@ -219,8 +210,7 @@ fn policies_for_errors_work_in_the_process_of_their_stage() {
 fn blocked_stage_stays_asleep_until_the_other_end_publishes() {
     disruptor! { struct Blocks; event: u64; ring: 8; wait: Blocking; < read > }
     within("a blocked stage", || {
-        let folder = folder();
-        let options = Options::new("blocks").folder(folder.path());
+        let (_folder, options) = place("blocks");
         let (mut producer, running) =
             Blocks { read: Elsewhere }.pipeline().create(&options).expect("it is free");
         let _other = Blocks { read: work }.pipeline().attach(&options).expect("it attaches");
@@ -253,8 +243,7 @@ fn function_that_changes_events_needs_a_list() {
 fn state_stays_in_the_process_that_runs_its_stage() {
     disruptor! { struct Line; event: u64; sum(&*) { state: u64 } = |sum, number| *sum += number; < sum > }
     within("a state in another process", || {
-        let folder = folder();
-        let options = Options::new("line").folder(folder.path());
+        let (_folder, options) = place("line");
         let (mut producer, first) = Line { sum: Elsewhere }.pipeline().create(&options).expect("it is free");
         let second = Line { sum: 0 }.pipeline().attach(&options).expect("it attaches");
         (1..=20).for_each(|number| assert!(producer.publish(|event| *event = number).is_ok()));

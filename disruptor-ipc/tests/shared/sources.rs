@@ -38,11 +38,7 @@ fn part() {
 fn order_of_each_producer_is_kept_while_one_is_killed_and_restarted() {
     within("several producers", || {
         let folder = folder();
-        let start = |source: usize| {
-            let mut other = Other::start(&source.to_string(), folder.path());
-            assert_eq!(other.line(), "ready");
-            other
-        };
+        let start = |source: usize| Other::ready(&source.to_string(), folder.path());
         let mut sources: Vec<_> = (0..SOURCES).map(start).collect();
         let attach = |source: usize| {
             let options = Options::new(source.to_string()).folder(folder.path());

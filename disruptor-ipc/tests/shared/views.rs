@@ -1,7 +1,7 @@
 //! In every process of a pipeline, snapshots, metrics and pollers must see the stages of all processes.
 
-use crate::common::{LIMIT, Other, folder, options, played};
-use disruptor_ipc::{Elsewhere, Options, Processes, Ring, Snapshot};
+use crate::common::{LIMIT, Other, options, place, played, work};
+use disruptor_ipc::{Elsewhere, Processes, Ring, Snapshot};
 use disruptor_pipeline::{Metrics, Monitor, disruptor};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
@@ -56,7 +56,7 @@ fn part() {
     if played().is_none() {
         return;
     }
-    let tally = |_: &u64, _: i64, _: bool| {};
+    let tally = work;
     let shared = Shared { check: Elsewhere, tally }.pipeline();
     let attached = shared.attach_with_pollers(options("shared").stages(["tally", "there"]));
     let (running, mut pollers) = attached.expect("it attaches");
@@ -70,14 +70,13 @@ fn part() {
 #[test]
 fn each_process_sees_the_stages_of_all_and_polls_every_event() {
     within("each process sees the stages of all and polls every event", || {
-        let folder = folder();
-        let place = Options::new("shared").folder(folder.path());
-        let check = |_: &u64, _: i64, _: bool| {};
+        let (folder, options) = place("shared");
+        let check = work;
         let shared = Shared { check, tally: Elsewhere }.pipeline();
         let (mut producer, running, mut pollers) =
-            shared.create_with_pollers(place.clone().stages(["check", "here"])).expect("it is free");
+            shared.create_with_pollers(options.clone().stages(["check", "here"])).expect("it is free");
         let mut other = Other::start("other", folder.path());
-        let ring = Ring::open(&place).expect("it is there");
+        let ring = Ring::open(&options).expect("it is there");
         ring.wait_ready(LIMIT).expect("the other process comes");
         for number in 0..EVENTS {
             producer.publish(|event| *event = number).expect("it is open");
