@@ -1,7 +1,6 @@
 //! Binds a stage's handler to the arguments with which the runtime calls it.
 
-use disruptor_syntax::{Arg, Body, EventSetting, Expr, PlannedStage, StageClause};
-use disruptor_topology::{Mode, Target};
+use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote, quote_spanned};
 
@@ -19,7 +18,11 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
     }
     let (ring, value) = (ring(planned), with_error_type(&handler));
     match clause.args.as_deref() {
-        _ if is_broken(body, clause) => broken(clause.handler.as_ref()),
+        _ if is_broken(body, clause) => {
+            // A compile error has already been reported. The handler is still emitted, so that rustc checks it.
+            let handler = clause.handler.as_ref().map(unused);
+            quote_mixed!({ #handler __disruptor::unknown() })
+        }
         Some(args) if clause.options.state.is_some() => {
             let handler = clause.handler.clone().unwrap_or_else(|| method(clause));
             listed(body, args, clause, planned, &handler)
@@ -38,9 +41,8 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
             let bind = Ident::new(bind, call_site_at(handler.span));
             quote_spanned!(call_site_at(handler.span)=> __disruptor::#bind(#ring, #value))
         }
-        Some([Arg::Access { access, .. }])
-            if access.target == Target::Event
-                && access.mode == Mode::Write
+        Some([arg])
+            if arg.writes_event()
                 && if clause.is_factory() {
                     handler.last_closure().is_none()
                 } else {
@@ -76,8 +78,7 @@ pub(super) fn binding_trait(body: &Body, clause: &StageClause) -> Option<Ident> 
     let args = clause.args.as_deref()?;
     // A stage declared with `(&mut *)` also accepts a `HandlerMut`. The runtime already has a trait for that
     // case, so none is generated.
-    let changes_events = matches!(args, [Arg::Access { access, .. }]
-        if access.target == Target::Event && access.mode == Mode::Write);
+    let changes_events = matches!(args, [arg] if arg.writes_event());
     let has_trait = !changes_events && clause.options.state.is_none() && !is_broken(body, clause);
     has_trait.then(|| format_ident!("DisruptorFunction{at}"))
 }
@@ -93,30 +94,17 @@ fn bind_by_method(ring: TokenStream, handler: &Expr, method: &str) -> TokenStrea
 /// errors are an invalid clause, closure parameters with the wrong count or mutability, invalid field types,
 /// and a field that is listed twice.
 pub(super) fn is_broken(body: &Body, clause: &StageClause) -> bool {
-    let without_type = |args: &Vec<Arg>| {
-        let takes_batch =
-            |arg: &Arg| matches!(arg, Arg::Access { access, .. } if access.target == Target::Batch);
-        let may_have_fields = body.settings.event.as_ref().is_some_and(EventSetting::may_have_fields);
-        names_fields(args) && (!may_have_fields || args.iter().any(takes_batch))
-    };
+    let args = clause.args();
+    let names_fields = args.iter().any(|arg| matches!(arg, Arg::Access { field: Some(_), .. }));
     // If a handler is a field of a named pipeline, its argument list must give the argument types.
-    let untyped = |args: &Vec<Arg>| {
-        let open = is_field(body, clause) && clause.options.state.is_none();
-        open && args.iter().any(|arg| matches!(arg, Arg::Access { field: Some(_), kind: None, .. }))
-    };
-    let misread = |args: &Vec<Arg>| takes_twice(args) || without_type(args) || untyped(args);
+    let needs_types = is_field(body, clause) && clause.options.state.is_none();
     clause.has_error
         || !clause.arity_fits()
         || clause.has_mut_mismatch()
         || clause.options.state.is_some() && clause.is_factory()
-        || clause.args.as_ref().is_some_and(misread)
-}
-
-/// Generates a stage for a handler that can't be bound. A compile error has already been reported. The
-/// handler is still emitted, so that rustc checks it.
-fn broken(handler: Option<&Expr>) -> TokenStream {
-    let handler = handler.map(unused);
-    quote_mixed!({ #handler __disruptor::unknown() })
+        || takes_twice(args)
+        || names_fields && (!body.may_have_fields() || clause.takes_batch())
+        || needs_types && args.iter().any(|arg| matches!(arg, Arg::Access { field: Some(_), kind: None, .. }))
 }
 
 /// Generates statements that contain an unused expression, so that rustc reports any errors inside it. A
@@ -125,11 +113,8 @@ fn broken(handler: Option<&Expr>) -> TokenStream {
 pub(super) fn unused(expr: &Expr) -> TokenStream {
     let value = &expr.tokens;
     let Some(parameters) = expr.parameters() else { return quote_mixed!(let _ = #value;) };
-    let (mut kinds, mut errors) = (vec![], vec![]);
-    for at in 0..parameters {
-        kinds.push(format_ident!("A{at}"));
-        errors.push(local("error"));
-    }
+    let kinds: Vec<_> = (0..parameters).map(|at| format_ident!("A{at}")).collect();
+    let errors = vec![local("error"); parameters];
     quote_mixed! {
         fn disruptor_broken<#(#kinds,)* R>(#(_: #kinds,)* _: impl __disruptor::FnMut(#(#kinds),*) -> R) {}
         disruptor_broken(#(#errors,)* #value);
@@ -148,9 +133,4 @@ fn takes_twice(args: &[Arg]) -> bool {
         }
     }
     false
-}
-
-/// Returns true if a list contains a field.
-fn names_fields(args: &[Arg]) -> bool {
-    args.iter().any(|arg| matches!(arg, Arg::Access { field: Some(_), .. }))
 }

@@ -17,7 +17,8 @@ mod tail;
 use disruptor_syntax::service::{GENERATED_EVENT, Service, is_log_stage};
 use disruptor_syntax::settings::{self, SETTINGS};
 use disruptor_syntax::{
-    Body, Declaration, ExpansionPlan, Expr, Report, clauses, is_joint, is_punct, position,
+    Body, Declaration, ExpansionPlan, Expr, Report, find_punct, is_colon, is_joint, is_punct, position,
+    to_stream,
 };
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 
@@ -35,7 +36,7 @@ pub fn for_editor(
 ) -> TokenStream {
     let Declaration { mut body, mut plan, report } = declaration;
     named::take_handlers_from_fields(&mut body, &plan);
-    let words = words(crate_path, written, (&body, None), &mut plan, &report);
+    let words = words(crate_path, written, &body, None, &mut plan, &report);
     match &body.named {
         Some(named) => named::for_editor(named, &body, &plan, &words),
         None => words,
@@ -47,7 +48,8 @@ pub fn for_editor(
 pub(super) fn words(
     crate_path: &TokenStream,
     written: &[Vec<TokenTree>],
-    (body, service): (&Body, Option<&Service>),
+    body: &Body,
+    service: Option<&Service>,
     plan: &mut ExpansionPlan,
     report: &Report,
 ) -> TokenStream {
@@ -57,14 +59,11 @@ pub(super) fn words(
     for stage in &mut plan.stages {
         // If the stage is a plain function, give its struct field a span that isn't in the user's source. An
         // editor can't rename a function that shares its span with a field.
-        let clause = body.stages.iter().find(|clause| clause.name == stage.name);
-        stage.name = match clause {
-            _ if context.handler_source(&stage.name) == HandlerSource::Function => {
-                without_source(&stage.name)
-            }
-            Some(clause) => clause.name.clone(),
-            None => stage.name.clone(),
-        };
+        if context.handler_source(&stage.name) == HandlerSource::Function {
+            stage.name = without_source(&stage.name);
+        } else if let Some(clause) = body.clause(&stage.name) {
+            stage.name = clause.name.clone();
+        }
     }
     let (uses, names) = (tail::uses(&context, plan), tail::names(&context, plan));
     let imports = code(
@@ -112,15 +111,13 @@ impl Context<'_> {
         // While `reply` is being typed, the input's type shows that this is a service.
         let is_generated = self.service.is_some() || self.body.settings.input_type.is_some();
         let generated = is_generated.then(|| Ident::new(GENERATED_EVENT, Span::call_site()).into());
-        let event = written.iter().find(|clause| is_event(clause));
+        let event = written.iter().find(|clause| matches!(&clause[..], [TokenTree::Ident(name), colon, ..] if *name == "event" && is_punct(colon, ':')));
         let mut slot = Some(slot(event.map_or(generated.as_slice(), |event| &event[2..])));
         let mut tokens = TokenStream::new();
         for clause in written {
             let (word, rest) = match &clause[..] {
                 _ if is_chain(clause) => (code(HIDDEN, &[]), self.chain(clause)),
-                [TokenTree::Ident(name), colon, value @ ..]
-                    if is_punct(colon, ':') && !is_joint(colon, ":") =>
-                {
+                [TokenTree::Ident(name), colon, value @ ..] if is_colon(colon) => {
                     let shown = visible_if(settings::find(SETTINGS, &name.to_string()).is_some());
                     (code("$0 $1;", &[&shown, name]), setting(name, value))
                 }
@@ -145,24 +142,27 @@ impl Context<'_> {
         idents(clause, &mut words);
         if self.body.named.is_some() {
             for word in words {
-                let is_given = self.handler_source(&word) == HandlerSource::Field;
-                let (shown, field) =
-                    (visible_if(is_given), if is_given { word } else { without_source(&word) });
-                tokens.extend(code("$0 let _ = &disruptor_given().$1;", &[&shown, &field]));
+                let field = word_if(
+                    self.handler_source(&word) == HandlerSource::Field,
+                    &word,
+                    "$0 let _ = &disruptor_given().$1;",
+                );
+                tokens.extend(field);
             }
             let end = "#[cfg(all())] let _ = &disruptor_given().disruptor_method::<()>();";
-            return code("$0 $1", &[&tokens, &code(end, &[])]);
+            tokens.extend(code(end, &[]));
+            return tokens;
         }
         for word in words {
             self.handlers.push(Handler { stage: word.to_string(), is_declared: false });
             let is_function = self.handler_source(&word) == HandlerSource::Function;
-            let (shown, path) =
-                (visible_if(is_function), if is_function { word } else { without_source(&word) });
+
             let template = "let __handlers = (__handlers, { use disruptor_names::*; $0 $1 });";
-            tokens.extend(code(template, &[&shown, &path]));
+            tokens.extend(word_if(is_function, &word, template));
         }
         let end = "let __handlers = (__handlers, { use disruptor_names::*; #[cfg(any())] () }).0;";
-        code("$0 $1", &[&tokens, &code(end, &[])])
+        tokens.extend(code(end, &[]));
+        tokens
     }
 
     fn is_log_stage(&self, name: &Ident) -> bool {
@@ -170,7 +170,7 @@ impl Context<'_> {
     }
 
     fn handler_source(&self, name: &Ident) -> HandlerSource {
-        let clause = clauses(self.body).get(&name.to_string());
+        let clause = self.body.clause(name);
         match &self.body.named {
             Some(named) if named.handler_fields.contains(name) => HandlerSource::Field,
             _ if self.is_log_stage(name) => HandlerSource::Clause,
@@ -198,7 +198,7 @@ enum HandlerSource {
 /// Generates a variable of the event type. `value` holds the tokens after `event:`, which have the form
 /// `Type` or `Type = expression`.
 fn slot(value: &[TokenTree]) -> TokenStream {
-    let equals = position(value, &|token| is_punct(token, '=')).unwrap_or(value.len());
+    let equals = find_punct(value, '=').unwrap_or(value.len());
     let kind = completed_type(&value[..equals]);
     let first = value.get(equals + 1..).map(|value| code("let _ = || $0;", &[&completed(value)]));
     code("let __slot = __words::slot::<$0>(); let __handlers = (); $1", &[&kind, &first])
@@ -209,7 +209,7 @@ fn setting(name: &Ident, value: &[TokenTree]) -> TokenStream {
     match name.to_string().as_str() {
         "event" => TokenStream::new(),
         "input" | "reply" => {
-            let colon = position(value, &|token| is_punct(token, ':')).unwrap_or(value.len());
+            let colon = find_punct(value, ':').unwrap_or(value.len());
             let (value, kind) = (&value[..colon], value.get(colon + 1..).map(type_statement));
             let mut fields = TokenStream::new();
             for field in value.iter().filter(|token| !matches!(token, TokenTree::Punct(_))) {
@@ -226,13 +226,6 @@ fn is_chain(clause: &[TokenTree]) -> bool {
     clause.first().is_some_and(|first| is_punct(first, '<'))
 }
 
-fn is_event(clause: &[TokenTree]) -> bool {
-    match clause {
-        [TokenTree::Ident(name), colon, ..] => *name == "event" && is_punct(colon, ':'),
-        _ => false,
-    }
-}
-
 fn is_name_of_pipeline(clause: &[TokenTree]) -> bool {
     match clause {
         [TokenTree::Ident(word), TokenTree::Ident(_) | TokenTree::Group(_), ..] => {
@@ -247,7 +240,7 @@ fn idents(tokens: &[TokenTree], found: &mut Vec<Ident>) {
     for token in tokens {
         match token {
             TokenTree::Ident(word) => found.push(word.clone()),
-            TokenTree::Group(group) => idents(&group.stream().into_iter().collect::<Vec<_>>(), found),
+            TokenTree::Group(group) => idents(&Vec::from_iter(group.stream()), found),
             _ => {}
         }
     }
@@ -266,6 +259,13 @@ fn entry(kind: &str, inside: &TokenStream) -> TokenStream {
 /// attributes have the same number of tokens.
 fn visible_if(shown: bool) -> TokenStream {
     code(if shown { "#[cfg(all())]" } else { "#[cfg(any())]" }, &[])
+}
+
+/// Fills a template with the attribute that shows or hides a word, and with the word. A hidden word isn't
+/// linked to the source.
+fn word_if(shown: bool, word: &Ident, template: &str) -> TokenStream {
+    let word = if shown { word.clone() } else { without_source(word) };
+    code(template, &[&visible_if(shown), &word])
 }
 
 /// Returns the same name with a span outside the user's source, so that an editor doesn't link it to the word
@@ -290,7 +290,7 @@ fn value_statement(name: &str, value: &[TokenTree]) -> TokenStream {
         && is_punct(&value[equals], '=')
     {
         // `wait: Type = value`
-        let kind: TokenStream = value[..equals].iter().cloned().collect();
+        let kind = to_stream(&value[..equals]);
         let inside = code("let _ = None::<$0>; let _ = $1;", &[&kind, &completed(&value[equals + 1..])]);
         return entry(scope, &inside);
     }
@@ -322,7 +322,7 @@ fn type_statement(kind: &[TokenTree]) -> TokenStream {
 
 /// Completes a half-typed type.
 fn completed_type(written: &[TokenTree]) -> TokenStream {
-    let kind: TokenStream = written.iter().cloned().collect();
+    let kind = to_stream(written);
     match written.last() {
         None => code("_", &[]),
         // Complete `path::` with the made-up name `Type`. Editors don't report unknown types, so the user
@@ -339,7 +339,7 @@ fn statement(template: &str, value: &[TokenTree]) -> TokenStream {
 
 /// Appends placeholder tokens to a half-typed expression such as `order.`, so that it parses.
 fn completed(value: &[TokenTree]) -> TokenStream {
-    let tokens: TokenStream = value.iter().cloned().collect();
+    let tokens = to_stream(value);
     let rest = match value {
         [] => "__words::any()",
         [before @ .., TokenTree::Punct(last)] => {

@@ -1,6 +1,6 @@
 //! Gives an error type to closures that end with `Ok(())` and never name one.
 
-use disruptor_syntax::{Expr, is_punct, with_whole_fragments};
+use disruptor_syntax::{Expr, is_group, is_punct, to_stream, with_whole_fragments};
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use quote::quote_spanned;
 
@@ -23,16 +23,12 @@ pub(super) fn with_error_type(handler: &Expr) -> TokenStream {
     let [before @ .., TokenTree::Ident(ok), TokenTree::Group(value)] = &inside[..] else {
         return unchanged();
     };
-    let begins = match before.last() {
-        None => true,
-        Some(TokenTree::Group(group)) => group.delimiter() == Delimiter::Brace,
-        Some(last) => is_punct(last, ';'),
-    };
+    let begins = before.last().is_none_or(|last| is_group(last, Delimiter::Brace) || is_punct(last, ';'));
     if body.delimiter() != Delimiter::Brace || *ok != "Ok" || !begins || returns(before) {
         return unchanged();
     }
     let answer = quote_spanned!(call_site_at(ok.span())=> __disruptor::answer(#ok #value).disruptor_answer());
-    let before: TokenStream = before.iter().cloned().collect();
+    let before = to_stream(before);
     let mut body_left = Group::new(Delimiter::Brace, quote::quote!(#before #answer));
     body_left.set_span(body.span());
     let mut tokens: Vec<_> = unchanged().into_iter().collect();
@@ -44,20 +40,13 @@ pub(super) fn with_error_type(handler: &Expr) -> TokenStream {
 /// Returns true if the tokens may contain a `return`, which can determine the error type. Any unknown macro
 /// may expand to a `return`.
 fn returns(tokens: &[TokenTree]) -> bool {
-    for (at, token) in tokens.iter().enumerate() {
-        let found = match token {
-            TokenTree::Ident(word) if *word == "return" => true,
-            TokenTree::Ident(word) => {
-                let called =
-                    matches!(&tokens[at + 1..], [sign, TokenTree::Group(_), ..] if is_punct(sign, '!'));
-                called && !HARMLESS.contains(&format!(" {word} "))
-            }
-            TokenTree::Group(group) => returns(&group.stream().into_iter().collect::<Vec<_>>()),
-            _ => false,
-        };
-        if found {
-            return true;
+    tokens.iter().enumerate().any(|(at, token)| match token {
+        TokenTree::Ident(word) if *word == "return" => true,
+        TokenTree::Ident(word) => {
+            let called = matches!(&tokens[at + 1..], [sign, TokenTree::Group(_), ..] if is_punct(sign, '!'));
+            called && !HARMLESS.contains(&format!(" {word} "))
         }
-    }
-    false
+        TokenTree::Group(group) => returns(&Vec::from_iter(group.stream())),
+        _ => false,
+    })
 }

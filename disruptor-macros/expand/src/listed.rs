@@ -1,7 +1,7 @@
 //! Binds the handler of a stage that has an argument list.
 
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
-use disruptor_topology::Target;
+
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote, quote_spanned};
 
@@ -9,40 +9,8 @@ use super::error_type::with_error_type;
 use super::pick::{Field, Picked, numbered, part, projection};
 use super::{call_site_at, hygienic, local, local_at};
 
-/// The pieces of generated code that differ between a handler and a factory, which is a closure that creates
-/// the handler.
-struct HandlerForm {
-    /// The extra type parameter that a factory needs. `None` for a plain handler.
-    factory: Option<TokenStream>,
-    /// The type parameter for the user's expression.
-    given: Ident,
-    /// The runtime's trait that requires the expression to be `Send`.
-    movable: Ident,
-    /// The expression that stores the user's value until the stage's thread starts.
-    keep: TokenStream,
-    /// The type of that expression.
-    kept: TokenStream,
-    /// For a shard: the `Clone` bound, because each worker gets a copy of the handler.
-    clone: Option<TokenStream>,
-}
-
-impl HandlerForm {
-    fn of(clause: &StageClause, planned: &PlannedStage) -> Self {
-        let clone = planned.workers.as_ref().map(|_| quote_mixed!(+ __disruptor::Clone));
-        if clause.is_factory() {
-            let factory = Some(quote_mixed!(, F: __disruptor::FnOnce() -> H));
-            let (keep, kept) =
-                (quote_mixed!(__disruptor::made(__handler)), quote_mixed!(__disruptor::Lazy<F, H>));
-            Self { factory, given: hygienic("F"), movable: hygienic("MovableFactory"), keep, kept, clone }
-        } else {
-            let (keep, kept) =
-                (quote_mixed!(__disruptor::given(__handler)), quote_mixed!(__disruptor::Ready<H>));
-            Self { factory: None, given: hygienic("H"), movable: hygienic("Movable"), keep, kept, clone }
-        }
-    }
-}
-
 /// What the stage keeps, gives to its hooks, and returns at the end: its state, or else its handler.
+#[derive(Default)]
 struct Slot {
     /// The expression that creates the slot, and its type.
     keep: TokenStream,
@@ -67,17 +35,7 @@ impl Slot {
         clone: &Option<TokenStream>,
     ) -> Self {
         let Some(Expr { tokens: kind, .. }) = &clause.options.state else {
-            let holds = quote_mixed!(|__handler);
-            return Self {
-                keep,
-                kept,
-                holds,
-                marker: None,
-                generics: None,
-                parameter: None,
-                bound: None,
-                arguments: None,
-            };
+            return Self { keep, kept, holds: quote_mixed!(|__handler), ..Self::default() };
         };
         let name = &clause.name;
         let value = if body.named.is_some() { quote!(self.#name) } else { quote!(#name) };
@@ -111,8 +69,6 @@ pub(super) fn listed(
     planned: &PlannedStage,
     handler: &Expr,
 ) -> TokenStream {
-    let is_batch = |arg: &Arg| matches!(arg, Arg::Access { access, .. } if access.target == Target::Batch);
-    let batch = args.iter().any(is_batch);
     let (mut kinds, mut listed_types, mut passes, mut picked) = (vec![], vec![], vec![], vec![]);
     for (at, arg) in args.iter().enumerate() {
         let part = part(at, arg, planned);
@@ -155,7 +111,25 @@ pub(super) fn listed(
             parameters.push(quote_mixed!(#parameter #unsized_too));
         }
     }
-    let HandlerForm { factory, given, movable, keep, kept, clone } = HandlerForm::of(clause, planned);
+    // Each worker of a shard gets a copy of the handler.
+    let clone = planned.workers.as_ref().map(|_| quote_mixed!(+ __disruptor::Clone));
+    // `given` is the type parameter for the user's expression, and `movable` requires it to be `Send`. `keep`
+    // stores the value until the stage's thread starts.
+    let factory = clause.is_factory().then(|| quote_mixed!(, F: __disruptor::FnOnce() -> H));
+    let (given, movable, keep, kept) = match factory {
+        Some(_) => (
+            hygienic("F"),
+            hygienic("MovableFactory"),
+            quote_mixed!(__disruptor::made(__handler)),
+            quote_mixed!(__disruptor::Lazy<F, H>),
+        ),
+        None => (
+            hygienic("H"),
+            hygienic("Movable"),
+            quote_mixed!(__disruptor::given(__handler)),
+            quote_mixed!(__disruptor::Ready<H>),
+        ),
+    };
     let Slot {
         keep,
         kept,
@@ -168,12 +142,12 @@ pub(super) fn listed(
     } = Slot::of(body, clause, keep, kept, &clone);
     let (ring, project) = (ring(planned), local("project"));
     let value = if store.is_some() { handler.tokens.clone() } else { with_error_type(handler) };
-    let (projects, projected, call) = if batch {
+    let (projects, projected, call) = if clause.takes_batch() {
         let call = quote_mixed!(slices(__events, #keep, #holds, __batch, __sequence, __end_of_batch|));
         (quote_mixed!(__disruptor::Send), quote_mixed!((#ring.events(), ())), call)
     } else {
-        let commits = args.iter().any(|arg| matches!(arg, Arg::EndOfBatch));
-        let each = if commits { quote_mixed!(each_committing) } else { quote_mixed!(each) };
+        let each =
+            if clause.takes_end_of_batch() { quote_mixed!(each_committing) } else { quote_mixed!(each) };
         let call = quote_mixed! {
             #each(__events, #project, #keep, #holds, (#(#names,)*), __sequence, __end_of_batch|)
         };

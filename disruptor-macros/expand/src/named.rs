@@ -1,9 +1,6 @@
 //! Named pipelines: a struct whose fields are the handlers, and type aliases for the running pipeline.
 
-use disruptor_syntax::{
-    Arg, Body, Declaration, ExpansionPlan, Expr, NamedPipeline, PlannedStage, StageClause, clauses,
-};
-use disruptor_topology::{Mode, Target};
+use disruptor_syntax::{Body, Declaration, ExpansionPlan, Expr, NamedPipeline, PlannedStage, StageClause};
 use proc_macro2::{Ident, TokenStream};
 use quote::{format_ident, quote};
 
@@ -80,7 +77,7 @@ pub fn named_types(crate_path: &TokenStream, declaration: Declaration) -> TokenS
 /// definition" on a field leads to the clause.
 pub(super) fn name_after_clauses(body: &Body, plan: &mut ExpansionPlan) {
     for stage in &mut plan.stages {
-        if let Some(clause) = clauses(body).get(&stage.name.to_string()) {
+        if let Some(clause) = body.clause(&stage.name) {
             stage.name = clause.name.clone();
         }
     }
@@ -108,9 +105,9 @@ pub(super) fn pipeline(
     let bindings = fields.iter().map(|field| binding(body, field.clause, &plan.stages[field.id], &count));
     let races = unlisted::races(body, plan);
     let structs = quote!(#handlers #races #stages #(#bindings)*);
-    let bounds = |field: &Field<'_>| bounds(body, plan, field);
+
     let value = quote!(#errors #value);
-    let implementation = implementation(named, body, plan, &fields, &structs, (&value, &bounds));
+    let implementation = implementation(named, body, plan, &fields, &structs, &value, bounds);
     quote!(#imports #implementation)
 }
 
@@ -125,8 +122,9 @@ pub(super) fn for_editor(
     let fields = fields(named, body, plan);
     let value = quote!(__words::pipeline());
     // Use `plain_bounds`, because `bounds` refers to traits that the editor's expansion doesn't contain.
-    let bounds = |field: &Field<'_>| plain_bounds(body, plan, field);
-    let implementation = implementation(named, body, plan, &fields, &TokenStream::new(), (&value, &bounds));
+
+    let implementation =
+        implementation(named, body, plan, &fields, &TokenStream::new(), &value, plain_bounds);
     quote!(#words #implementation)
 }
 
@@ -143,6 +141,18 @@ pub(super) fn structure(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStr
     quote!(#attributes #visibility struct #name<#(#kinds),*> { #(#declared),* })
 }
 
+/// Returns the marker type that represents the declaration: the struct with `()` as the type of each field.
+pub(super) fn marker(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
+    let (name, units) = (&named.name, fields.iter().map(|_| quote!(())));
+    quote!(#name<#(#units),*>)
+}
+
+/// Generates the constant to which [`take_ring`] has moved the ring size.
+pub(super) fn ring_constant(named: &NamedPipeline) -> Option<TokenStream> {
+    let slots = &named.ring.as_ref()?.tokens;
+    Some(quote!(const DISRUPTOR_RING: usize = #slots;))
+}
+
 /// Generates the aliases for the types of the running pipeline.
 fn aliases(
     crate_path: &TokenStream,
@@ -151,18 +161,14 @@ fn aliases(
     fields: &[Field<'_>],
 ) -> TokenStream {
     let NamedPipeline { visibility, name, .. } = named;
-    let (mut kinds, mut units) = (vec![], vec![]);
-    for Field { readable_type: kind, .. } in fields {
-        kinds.push(kind);
-        units.push(quote!(()));
-    }
+    let (kinds, marker) = (fields.iter().map(|field| &field.readable_type), marker(named, fields));
     let (producer, running) = (format_ident!("{name}Producer"), format_ident!("{name}Running"));
     let pollers = plan.stages.iter().any(|stage| stage.polled.is_some()).then(|| {
         let (pollers, doc) =
             (format_ident!("{name}Pollers"), format!("The pollers of [`{name}`], while it runs."));
         quote! {
             #[doc = #doc]
-            #visibility type #pollers = <#name<#(#units),*> as #crate_path::__private::Named>::Pollers;
+            #visibility type #pollers = <#marker as #crate_path::__private::Named>::Pollers;
         }
     });
     let returned_handlers = returned_handlers(plan, fields, |field| field.readable_type.clone());
@@ -170,7 +176,7 @@ fn aliases(
         (format!("The producer of [`{name}`], while it runs."), format!("[`{name}`], while it runs."));
     quote! {
         #[doc = #of_producer]
-        #visibility type #producer = <#name<#(#units),*> as #crate_path::__private::Named>::Producer;
+        #visibility type #producer = <#marker as #crate_path::__private::Named>::Producer;
         #[doc = #of_running]
         #visibility type #running<#(#kinds),*> = #crate_path::Running<#name<#(#returned_handlers),*>>;
         #pollers
@@ -178,13 +184,12 @@ fn aliases(
 }
 
 pub(super) fn fields<'a>(named: &NamedPipeline, body: &'a Body, plan: &'a ExpansionPlan) -> Vec<Field<'a>> {
-    let clauses = clauses(body);
     let mut fields: Vec<Field<'a>> = vec![];
     for (id, PlannedStage { name, .. }) in plan.stages.iter().enumerate() {
         if !named.handler_fields.contains(name) {
             continue;
         }
-        let Some(clause) = clauses.get(&name.to_string()) else { continue };
+        let Some(clause) = body.clause(name) else { continue };
         let mut readable_type = readable_type(name, id);
         if fields.iter().any(|field| field.readable_type == readable_type) {
             readable_type = format_ident!("{readable_type}{id}");
@@ -236,14 +241,12 @@ fn implementation(
     plan: &ExpansionPlan,
     fields: &[Field<'_>],
     structs: &TokenStream,
-    (value, bounds): (&TokenStream, &dyn Fn(&Field<'_>) -> Bounds),
+    value: &TokenStream,
+    bounds: fn(&Body, &ExpansionPlan, &Field<'_>) -> Bounds,
 ) -> TokenStream {
     let name = &named.name;
     let workers = stages::constants(body, plan);
-    let slots = named.ring.as_ref().map(|ring| {
-        let slots = &ring.tokens;
-        quote!(const DISRUPTOR_RING: usize = #slots;)
-    });
+    let slots = ring_constant(named);
     let returned = returned_handlers(plan, fields, |field| field.kind.clone());
     let (ring, count, event) = (types::size(body), progress_words::all(plan), event(body));
     let (producers, head) = if body.settings.multi {
@@ -252,15 +255,15 @@ fn implementation(
         (quote!(Single), quote!(Single))
     };
     let producer_wait = wait(body.settings.producer_wait.as_ref());
-    let gates = stages::gates(&quote!(__disruptor::), plan);
+    let gates = stages::gates(plan);
     let first = first_waits(body, plan).unwrap_or_else(|| producer_wait.clone());
     let memory = quote!(__disruptor::RingMemory<#event, __disruptor::#head, #ring, #count>);
-    let (mut kinds, mut units) = (vec![], vec![]);
+    let marker = marker(named, fields);
+    let kinds: Vec<_> = fields.iter().map(|field| &field.kind).collect();
     let (mut parameters, mut where_clauses) = (vec![], vec![]);
     for field in fields {
-        let (of_bound, bound) = bounds(field);
-        kinds.push(&field.kind);
-        units.push(quote!(()));
+        let (of_bound, bound) = bounds(body, plan, field);
+
         parameters.extend_from_slice(&of_bound);
         where_clauses.push(bound);
     }
@@ -272,11 +275,11 @@ fn implementation(
         #workers
         #structs
         #(#views)*
-        impl __disruptor::Named for #name<#(#units),*> {
+        impl __disruptor::Named for #marker {
             type Producer = __disruptor::Producer<(#memory, #gates, #producer_wait, #first)>;
             type Pollers = #pollers;
         }
-        impl #name<#(#units),*> {
+        impl #marker {
             /// The declared topology, as a constant that can be drawn.
             pub const TOPOLOGY: &'static __disruptor::Topology = &{
                 #topology
@@ -317,9 +320,9 @@ fn implementation(
 
 /// Generates the pollers' view types, and returns the type of the pollers.
 fn poller_types(body: &Body, plan: &ExpansionPlan, memory: &TokenStream) -> (Vec<TokenStream>, TokenStream) {
-    let (clauses, mut views, mut kinds) = (clauses(body), vec![], vec![]);
+    let (mut views, mut kinds) = (vec![], vec![]);
     for stage in plan.stages.iter().filter(|stage| stage.polled.is_some()) {
-        let Some(clause) = clauses.get(&stage.name.to_string()) else { continue };
+        let Some(clause) = body.clause(&stage.name) else { continue };
         views.extend(poll::view_item(body, clause, stage));
         let barrier = stages::barrier(&quote!(__disruptor::), plan, &stage.upstreams);
         let own = wait(clause.options.wait.as_ref().or(body.settings.wait.as_ref()));
@@ -389,9 +392,7 @@ fn plain_bounds(body: &Body, plan: &ExpansionPlan, field: &Field<'_>) -> Bounds 
             let bound = quote!(#kind: #unlisted + __disruptor::Send,);
             (vec![parameter, passes], bound)
         }
-        Some([Arg::Access { access, .. }])
-            if access.target == Target::Event && access.mode == Mode::Write =>
-        {
+        Some([arg]) if arg.writes_event() => {
             let bound = quote!(__disruptor::GivenHandlerMut<#event, #parameter, #passes>);
             (vec![parameter, passes], quote!(#kind: #bound + __disruptor::Send #clone,))
         }
@@ -413,7 +414,6 @@ fn wait(written: Option<&Expr>) -> TokenStream {
 
 /// Returns the types of the wait strategies that the producer wakes.
 fn first_waits(body: &Body, plan: &ExpansionPlan) -> Option<TokenStream> {
-    let clauses = clauses(body);
     let mut waits = vec![];
     for waiter in stages::waiters_on_producers(body, plan) {
         let Some(id) = waiter else {
@@ -422,7 +422,7 @@ fn first_waits(body: &Body, plan: &ExpansionPlan) -> Option<TokenStream> {
         };
         // A fused stage never waits, because it runs after another stage on the same thread.
         if plan.stages[id].previous_on_thread.is_none() {
-            let clause = clauses.get(&plan.stages[id].name.to_string());
+            let clause = body.clause(&plan.stages[id].name);
             let own = clause.and_then(|clause| clause.options.wait.as_ref());
             waits.push(wait(own.or(body.settings.wait.as_ref())));
         }

@@ -1,7 +1,7 @@
 //! The values of a stage's options, among them wait strategies and error policies.
 
 use disruptor_syntax::settings::{POLICIES, POLICY_WORDS, WAITS, WAITS_WITH_FIELDS};
-use disruptor_syntax::{Body, Expr, Options, StageClause, suggest, with_whole_fragments};
+use disruptor_syntax::{Body, Expr, Options, StageClause, is_group, is_punct, suggest, with_whole_fragments};
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 use quote::{format_ident, quote, quote_spanned};
 
@@ -115,22 +115,17 @@ pub(super) fn wait(expr: &Expr) -> TokenStream {
 /// `names`, this imports the correctly spelt name. The macro can't report the typo itself, because the user
 /// may have an item with the written name. If there is no such item, rustc suggests the imported name.
 fn with_suggestion(expr: &Expr, names: &[&str]) -> Option<TokenStream> {
-    let tokens: Vec<_> = expr.tokens.clone().into_iter().collect();
+    let tokens = expr.trees();
     let [TokenTree::Ident(first), rest @ ..] = &tokens[..] else { return None };
     // Don't suggest anything for `name.method()`, where the name is probably a local variable.
-    let is_free = rest.first().is_none_or(|next| match next {
-        TokenTree::Punct(punct) => punct.as_char() == ':',
-        TokenTree::Group(group) => group.delimiter() == Delimiter::Parenthesis,
-        _ => false,
-    });
+    let is_free =
+        rest.first().is_none_or(|next| is_punct(next, ':') || is_group(next, Delimiter::Parenthesis));
     let written = first.to_string();
     // Prefer names with the same capitalization, so that a misspelt keyword gets a keyword and a misspelt
     // type gets a type.
     let is_type = |name: &str| name.starts_with(char::is_uppercase);
-    let (mut same_case, mut other_case) = (vec![], vec![]);
-    for name in names {
-        if is_type(name) == is_type(&written) { same_case.push(*name) } else { other_case.push(*name) }
-    }
+    let (same_case, other_case): (Vec<_>, Vec<_>) =
+        names.iter().partition(|name| is_type(name) == is_type(&written));
     let known = suggest::closest(&written, &same_case).or_else(|| suggest::closest(&written, &other_case));
     let known = known.filter(|known| is_free && *known != written)?;
     let name = format_ident!("{known}");
@@ -157,8 +152,7 @@ pub(super) fn wait_kind(expr: &Expr) -> Option<TokenStream> {
 
 /// Generates an error policy from a word, a closure or a value. The runtime's own policies need no path.
 pub(super) fn on_error(expr: &Expr) -> TokenStream {
-    let tokens: Vec<_> = expr.tokens.clone().into_iter().collect();
-    match &tokens[..] {
+    match &expr.trees()[..] {
         [TokenTree::Ident(word)] if *word == "stop" => quote_spanned!(word.span()=> __disruptor::Stop),
         [TokenTree::Ident(word)] if *word == "skip" => quote_spanned!(word.span()=> __disruptor::Skip),
         [TokenTree::Ident(word)] if *word == "withhold" => {
@@ -174,11 +168,7 @@ pub(super) fn on_error(expr: &Expr) -> TokenStream {
             quote_spanned!(call_site_at(expr.span)=> __disruptor::on_error(#closure))
         }
         _ => {
-            let mut words = vec![];
-            for (word, _) in POLICY_WORDS {
-                words.push(*word);
-            }
-            words.extend_from_slice(POLICIES);
+            let words: Vec<_> = POLICY_WORDS.iter().map(|(word, _)| word).chain(POLICIES).copied().collect();
             let policy = with_suggestion(expr, &words).unwrap_or_else(|| with_runtime_paths(expr, POLICIES));
             quote_spanned!(call_site_at(expr.span)=> __disruptor::policy(#policy))
         }
@@ -189,8 +179,7 @@ pub(super) fn on_error(expr: &Expr) -> TokenStream {
 /// type with fields becomes that type's default value.
 fn with_runtime_paths(expr: &Expr, names: &[&str]) -> TokenStream {
     let tokens = qualified(expr.tokens.clone(), names);
-    let list: Vec<_> = expr.tokens.clone().into_iter().collect();
-    match &list[..] {
+    match &expr.trees()[..] {
         [TokenTree::Ident(name)]
             if names.iter().any(|known| name == known) && WAITS_WITH_FIELDS.iter().any(|has| name == has) =>
         {

@@ -4,7 +4,7 @@
 //! creates a reference to the whole event, and rustc itself rejects unions, packed fields and fields behind a
 //! `Deref`.
 
-use disruptor_syntax::{Arg, Body, PlannedStage};
+use disruptor_syntax::{Arg, Body, PlannedStage, is_punct};
 use disruptor_topology::{Mode, Target};
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::quote_spanned;
@@ -45,11 +45,8 @@ pub(super) struct Field {
 
 /// Generates the closure that turns a pointer to an event into pointers to the listed parts.
 pub(super) fn projection(body: &Body, picked: &[Picked]) -> TokenStream {
-    let (mut patterns, mut picks) = (vec![], vec![]);
-    for picked in picked {
-        picks.push(&picked.pick);
-        patterns.extend(picked.field.as_ref().map(|field| &field.pattern));
-    }
+    let picks = picked.iter().map(|picked| &picked.pick);
+    let patterns: Vec<_> = picked.iter().filter_map(|picked| Some(&picked.field.as_ref()?.pattern)).collect();
     if patterns.is_empty() {
         return quote_mixed!(|__event| (#(#picks,)*));
     }
@@ -117,16 +114,14 @@ pub(super) fn picked_name(at: usize, place: Span) -> Ident {
 
 /// Generates the code for a part of the event with this type. Without a `field`, it is the whole event.
 pub(super) fn picked_part(name: Ident, mode: Mode, kind: &TokenStream, field: Option<Field>) -> Part {
-    let (pass, pointer, pick) = match (mode, &field) {
-        (Mode::Read, Some(_)) => {
-            (quote_mixed!(&*#name), quote_mixed!(*const #kind), quote_mixed!(__disruptor::from_ref(#name)))
-        }
-        (Mode::Read, None) => (quote_mixed!(&*#name), quote_mixed!(*const #kind), quote_mixed!(__event as _)),
-        (Mode::Write, Some(_)) => {
-            (quote_mixed!(&mut *#name), quote_mixed!(*mut #kind), quote_mixed!(__disruptor::from_mut(#name)))
-        }
-        (Mode::Write, None) => (quote_mixed!(&mut *#name), quote_mixed!(*mut #kind), quote_mixed!(__event)),
+    let pick = match (mode, &field) {
+        (Mode::Read, Some(_)) => quote_mixed!(__disruptor::from_ref(#name)),
+        (Mode::Read, None) => quote_mixed!(__event as _),
+        (Mode::Write, Some(_)) => quote_mixed!(__disruptor::from_mut(#name)),
+        (Mode::Write, None) => quote_mixed!(__event),
     };
+    let pointer = if mode == Mode::Read { quote_mixed!(*const #kind) } else { quote_mixed!(*mut #kind) };
+    let pass = reference(mode, &quote_mixed!(*#name));
     let kind = reference(mode, kind);
     Part { listed_type: kind.clone(), kind, pass, picked: Some(Picked { name, pointer, pick, field }) }
 }
@@ -147,7 +142,7 @@ pub(super) fn pattern_path(body: &Body) -> TokenStream {
     let mut after_name = false;
     let mut done = false;
     for token in event.kind.tokens.clone() {
-        if matches!(&token, TokenTree::Punct(punct) if punct.as_char() == '<') && after_name && !done {
+        if is_punct(&token, '<') && after_name && !done {
             path.extend(quote_mixed!(::));
             done = true;
         }

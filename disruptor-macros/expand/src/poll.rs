@@ -1,6 +1,6 @@
 //! Stages that a poller drives, and the part of an event that the poller sees.
 
-use disruptor_syntax::{Arg, Body, EventSetting, PlannedStage, StageClause, Subject};
+use disruptor_syntax::{Arg, Body, PlannedStage, StageClause, Subject};
 use disruptor_topology::{Mode, Target};
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{format_ident, quote_spanned};
@@ -10,10 +10,11 @@ use super::{bind, call_site_at, hygienic, hygienic_at, listed, local, options};
 
 /// Returns the field that a poller sees, or `None` if it sees the whole event.
 fn field<'a>(body: &Body, clause: &'a StageClause) -> Option<(&'a Arg, &'a TokenTree)> {
-    let has_fields = body.settings.event.as_ref().is_some_and(EventSetting::may_have_fields);
     match clause.args() {
         [arg @ Arg::Access { access, field: Some(field), .. }]
-            if has_fields && access.mode == Mode::Read && matches!(access.target, Target::Field(_)) =>
+            if body.may_have_fields()
+                && access.mode == Mode::Read
+                && matches!(access.target, Target::Field(_)) =>
         {
             Some((arg, field))
         }
@@ -30,10 +31,7 @@ pub(super) fn stage(
 ) -> TokenStream {
     let (name, polled) = (&planned.name, config(body, clause, planned, on_drop));
 
-    let wait = options::stage_wait(body, clause).map(|wait| {
-        let method = hygienic("wait");
-        quote_mixed!(.#method(#wait))
-    });
+    let wait = options::stage_wait(body, clause).map(|wait| quote_mixed!(.wait(#wait)));
     // A polled stage can't have a handler or these options, and the frontend has already reported them. Emit
     // the expressions anyway, so that rustc also reports any errors inside them.
     let mut unused: Vec<_> = clause.handler.iter().map(bind::unused).collect();
@@ -68,7 +66,7 @@ pub(super) fn config(
         Some((arg, field)) => {
             let of = if is_shared(planned) { "polled_shared_field" } else { "polled_field" };
             let (of, ring, project) = (hygienic_at(of, field.span()), local("ring"), local("project"));
-            let kind = written(arg).map_or_else(|| quote_mixed!(_), Clone::clone);
+            let kind = view_kind(body, clause).map_or_else(|| quote_mixed!(_), Clone::clone);
             let projection = projection(body, part(0, arg, planned).picked.as_slice());
             // SAFETY of what is emitted: the projection returns the field that the argument list names. If
             // another stage may read the field at the same time, the called function requires `Sync`.
@@ -91,21 +89,14 @@ fn is_shared(planned: &PlannedStage) -> bool {
     !planned.shared_fields.is_empty()
 }
 
-/// Returns the field's type if the list specifies it.
-fn written(arg: &Arg) -> Option<&TokenStream> {
-    match arg {
-        Arg::Access { kind, .. } => kind.as_ref(),
-        _ => None,
-    }
-}
-
 fn view_name(planned: &PlannedStage) -> Ident {
     format_ident!("DisruptorView_{}", planned.name.to_string().trim_start_matches("r#"))
 }
 
 /// Returns the type of the field in a poller's list.
 fn view_kind<'a>(body: &Body, clause: &'a StageClause) -> Option<&'a TokenStream> {
-    field(body, clause).and_then(|(arg, _)| written(arg))
+    let (Arg::Access { kind, .. }, _) = field(body, clause)? else { return None };
+    kind.as_ref()
 }
 
 /// Returns a poller's view type in a named pipeline.

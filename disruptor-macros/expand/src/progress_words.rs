@@ -3,7 +3,7 @@
 
 use disruptor_syntax::ExpansionPlan;
 use proc_macro2::{Ident, Literal, TokenStream};
-use quote::{format_ident, quote};
+use quote::{ToTokens, format_ident, quote};
 
 /// Generates a constant for each number of workers that isn't a literal.
 pub(super) fn constants(plan: &ExpansionPlan) -> TokenStream {
@@ -46,10 +46,7 @@ pub(super) fn all(plan: &ExpansionPlan) -> TokenStream {
 pub(super) fn workers(plan: &ExpansionPlan, id: usize) -> Option<TokenStream> {
     let workers = plan.stages[id].workers.as_ref()?;
     Some(match workers.number() {
-        Some(number) => {
-            let number = Literal::usize_unsuffixed(number);
-            quote!(#number)
-        }
+        Some(number) => Literal::usize_unsuffixed(number).into_token_stream(),
         None => {
             let name = constant(id);
             quote!({ #name })

@@ -11,11 +11,11 @@ mod step;
 mod timers;
 
 use disruptor_syntax::service::{Service, WRONG_MACRO, is_log_stage};
-use disruptor_syntax::{Body, Declaration, ExpansionPlan, Expr, NamedPipeline, Report, clauses};
+use disruptor_syntax::{Body, Declaration, ExpansionPlan, Expr, NamedPipeline, Report};
 use proc_macro2::{TokenStream, TokenTree};
 use quote::{format_ident, quote};
 
-use super::named::{self, Field, fields};
+use super::named::{self, Field, fields, marker};
 use super::{editor, error, errors, options, stages};
 
 /// Decides which stages get a field in the service's struct. A stateful stage gets a field for its initial
@@ -24,8 +24,8 @@ fn take_fields(body: &mut Body, plan: &ExpansionPlan) {
     named::take_ring(body);
     let mut names = vec![];
     for stage in plan.stages.iter().filter(|stage| !is_log_stage(&stage.name)) {
-        let has_handler = clauses(body).get(&stage.name.to_string()).is_some_and(|it| it.handler.is_some());
-        if !has_handler || clauses(body).state(&stage.name).is_some() {
+        let has_handler = body.clause(&stage.name).is_some_and(|it| it.handler.is_some());
+        if !has_handler || body.state(&stage.name).is_some() {
             names.push(stage.name.clone());
         }
     }
@@ -69,12 +69,6 @@ pub fn types(crate_path: &TokenStream, declaration: Declaration) -> TokenStream 
     }
 }
 
-/// Returns the marker type that represents the declaration: the struct with `()` as the type of each field.
-fn marker(named: &NamedPipeline, fields: &[Field<'_>]) -> TokenStream {
-    let (name, units) = (&named.name, fields.iter().map(|_| quote!(())));
-    quote!(#name<#(#units),*>)
-}
-
 /// Generates everything for a service except its struct and its alias.
 #[must_use]
 pub fn expansion(crate_path: &TokenStream, declaration: Declaration, service: &Service) -> TokenStream {
@@ -107,7 +101,7 @@ pub fn for_editor(
 ) -> TokenStream {
     let Declaration { mut body, mut plan, report } = declaration;
     take_fields(&mut body, &plan);
-    let words = editor::words(crate_path, written, (&body, Some(service)), &mut plan, &report);
+    let words = editor::words(crate_path, written, &body, Some(service), &mut plan, &report);
     let Some(named) = &body.named else { return words };
     let fields = fields(named, &body, &plan);
     let Some(ring) = &service.ring else {
@@ -129,10 +123,7 @@ fn with_services(
     fields: &[Field<'_>],
     items: &TokenStream,
 ) -> TokenStream {
-    let slots = named.ring.as_ref().map(|ring| {
-        let slots = &ring.tokens;
-        quote!(const DISRUPTOR_RING: usize = #slots;)
-    });
+    let slots = named::ring_constant(named);
     let placeholder = placeholder(named, fields);
     quote! {
         #crate_path::__private::if_services! {

@@ -1,6 +1,6 @@
 //! The keys of shards: they decide which worker gets an event.
 
-use disruptor_syntax::{Body, EventSetting, Expr, KeyField, ShardKey, StageClause, field_name};
+use disruptor_syntax::{Body, Expr, KeyField, ShardKey, StageClause, field_name};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{quote, quote_spanned};
 
@@ -48,9 +48,7 @@ pub(super) fn share(body: &Body, clause: &StageClause) -> TokenStream {
     let ring = local("ring");
     match &clause.options.shard {
         None => quote_mixed!(__disruptor::InTurn),
-        Some(ShardKey::Fields(_))
-            if !body.settings.event.as_ref().is_some_and(EventSetting::may_have_fields) =>
-        {
+        Some(ShardKey::Fields(_)) if !body.may_have_fields() => {
             quote_mixed!(__disruptor::InTurn)
         }
         Some(ShardKey::Fields(fields)) => {

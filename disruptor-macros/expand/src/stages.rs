@@ -1,6 +1,6 @@
 //! The struct of the handlers and its implementation of the runtime's `StageSet`.
 
-use disruptor_syntax::{Arg, Body, ExpansionPlan, Expr, PlannedStage, StageClause, clauses};
+use disruptor_syntax::{Body, ExpansionPlan, Expr, PlannedStage, StageClause};
 use proc_macro2::{Ident, Literal, TokenStream};
 use quote::quote;
 
@@ -10,18 +10,14 @@ use super::{hygienic, local, paired, parameter, parameters, progress_words};
 /// stage. After the pipeline has finished, the same struct holds the returned handlers.
 pub(super) fn handlers(plan: &ExpansionPlan) -> TokenStream {
     let parameters = parameters(plan);
-    let mut fields = vec![];
-    for (stage, kind) in plan.stages.iter().zip(&parameters) {
-        let name = &stage.name;
-        fields.push(quote!(pub #name: #kind));
-    }
+    let names = plan.stages.iter().map(|stage| &stage.name);
     let pollers = polled(plan);
     // A stage can be named after the unit struct that handles it.
     let has_type_name = plan.stages.iter().any(|stage| stage.name.to_string().contains(char::is_uppercase));
     let lint = has_type_name.then(|| quote!(#[allow(non_snake_case)]));
     quote! {
         #lint
-        struct DisruptorHandlers<#(#parameters),*> { #(#fields),* }
+        struct DisruptorHandlers<#(#parameters),*> { #(pub #names: #parameters),* }
         #pollers
     }
 }
@@ -59,7 +55,7 @@ pub(super) fn stages(
         Some(_) => quote!(PolledConfig),
     });
     let topology = topology(body, plan);
-    let gates = gates(&quote!(__disruptor::), plan);
+    let gates = gates(plan);
     let first = wait_types(plan, &waiters_on_producers(body, plan)).unwrap_or_else(|| quote!(W));
     let (pollers, given) = pollers(plan);
     let collect_all = match given {
@@ -76,14 +72,9 @@ pub(super) fn stages(
     if plan.stages.iter().any(PlannedStage::releases_on_drop) {
         barriers.push(hygienic("AfterPoller"));
     }
-    let mut launches = vec![];
-    for id in launch_order(plan) {
-        launches.push(launch(plan, id, &runtime_plan));
-    }
-    let ReturnedHandlers { kind, collect } = match returned_handlers {
-        Some(returned_handlers) => returned_handlers,
-        None => in_handlers(plan, &parameters),
-    };
+    let launches = launch_order(plan).into_iter().map(|id| launch(plan, id, &runtime_plan));
+    let ReturnedHandlers { kind, collect } =
+        returned_handlers.unwrap_or_else(|| in_handlers(plan, &parameters));
     // The generated code never calls `plan.method()`. Such a call could resolve to a method of one of the
     // user's traits, which would give user code access to the plan.
     //
@@ -153,8 +144,7 @@ fn launch_order(plan: &ExpansionPlan) -> Vec<usize> {
             thread.push(id);
             next = plan.stages[id].next_on_thread;
         }
-        thread.reverse();
-        order.extend_from_slice(&thread);
+        order.extend(thread.into_iter().rev());
     }
     order
 }
@@ -170,7 +160,9 @@ fn launch(plan: &ExpansionPlan, id: usize, runtime_plan: &Ident) -> TokenStream 
     let (word, name) = (progress_words::first(plan, id), &stage.name);
     let (handler, tail) = (handler_variable(id), local("tail"));
     let barrier = barrier(&TokenStream::new(), plan, &stage.upstreams);
-    let waits = follower_waits(plan, id);
+    let mut waiters = vec![];
+    add_waiters_on(plan, id, &mut waiters);
+    let waits = wait_types(plan, &waiters).unwrap_or_else(|| quote!(()));
     if stage.polled.is_some() {
         return quote!(let #handler = self.#name.poller::<#barrier, #waits>(#runtime_plan, #word););
     }
@@ -194,8 +186,8 @@ pub(super) fn barrier(path: &TokenStream, plan: &ExpansionPlan, upstreams: &[usi
 }
 
 /// Returns the barrier of the producer.
-pub(super) fn gates(path: &TokenStream, plan: &ExpansionPlan) -> TokenStream {
-    combined_barrier(path, plan, &plan.gates, true)
+pub(super) fn gates(plan: &ExpansionPlan) -> TokenStream {
+    combined_barrier(&quote!(__disruptor::), plan, &plan.gates, true)
 }
 
 /// Returns a barrier that waits for all of these stages.
@@ -223,14 +215,6 @@ fn combined_barrier(
         });
     }
     paired(after).unwrap_or_else(|| quote!(#path Head))
-}
-
-/// Returns the wait strategies of all stages and producers that wait for a stage, including those that do so
-/// only after a poller is dropped.
-fn follower_waits(plan: &ExpansionPlan, id: usize) -> TokenStream {
-    let mut waiters = vec![];
-    add_waiters_on(plan, id, &mut waiters);
-    wait_types(plan, &waiters).unwrap_or_else(|| quote!(()))
 }
 
 /// Returns the wait strategies of these stages. `None` stands for a producer. A fused stage never waits,
@@ -315,7 +299,6 @@ pub(super) fn constants(body: &Body, plan: &ExpansionPlan) -> TokenStream {
 
 /// Generates the constants `STAGES` and, if the pipeline has a name, `NAME`.
 pub(super) fn topology(body: &Body, plan: &ExpansionPlan) -> TokenStream {
-    let clauses = clauses(body);
     let name = body.settings.name.as_ref().map(|_| {
         quote!(
             const NAME: &'static str = DISRUPTOR_NAME;
@@ -324,15 +307,9 @@ pub(super) fn topology(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     let mut rows = vec![];
     for (id, stage) in plan.stages.iter().enumerate() {
         let name = stage.name.to_string();
-        let (mut after, mut accesses) = (vec![], vec![]);
-        for upstream in &stage.upstreams {
-            after.push(Literal::usize_unsuffixed(*upstream));
-        }
-        for arg in clauses.get(&name).map_or(&[][..], StageClause::args) {
-            if let Arg::Access { access, .. } = arg {
-                accesses.push(access.to_string());
-            }
-        }
+        let after = stage.upstreams.iter().map(|upstream| Literal::usize_unsuffixed(*upstream));
+        let accesses = body.clause(&stage.name).into_iter().flat_map(StageClause::accesses);
+        let accesses = accesses.map(|(access, _)| access.to_string());
         let (name, gates) = (name.trim_start_matches("r#"), plan.gates.contains(&id));
         let row = quote!(__disruptor::row(#name, &[#(#after),*], #gates, &[#(#accesses),*]));
         rows.push(match progress_words::workers(plan, id) {

@@ -67,6 +67,5 @@ pub(super) fn slots(ring: &Expr) -> TokenStream {
 
 /// Returns true for a single identifier.
 pub(super) fn is_name(expr: &Expr) -> bool {
-    let mut tokens = expr.tokens.clone().into_iter();
-    matches!((tokens.next(), tokens.next()), (Some(TokenTree::Ident(_)), None))
+    matches!(expr.trees()[..], [TokenTree::Ident(_)])
 }

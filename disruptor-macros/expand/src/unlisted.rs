@@ -1,7 +1,7 @@
 //! Stages without an argument list whose handler isn't a closure. The signature of such a handler says
 //! whether it changes the event, so it is rustc that must refuse a race.
 
-use disruptor_syntax::{Body, ExpansionPlan, PlannedStage, Race, clauses};
+use disruptor_syntax::{Body, ExpansionPlan, PlannedStage, Race};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote, quote_spanned};
 
@@ -19,7 +19,7 @@ pub(super) fn only_reading(stage: &PlannedStage) -> Option<Ident> {
 pub(super) fn races(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     let mut traits = TokenStream::new();
     for stage in &plan.stages {
-        let handler = clauses(body).get(&stage.name.to_string()).and_then(|clause| clause.handler.as_ref());
+        let handler = body.clause(&stage.name).and_then(|clause| clause.handler.as_ref());
         if let (Some(Race { text, help }), Some(name)) = (&stage.race, only_reading(stage))
             && !handler.is_some_and(|handler| handler.is_closure())
         {

@@ -1,9 +1,7 @@
 //! The expression that creates the pipeline. It contains each of the user's expressions once, outside of any
 //! `unsafe` block.
 
-use disruptor_syntax::{
-    Body, ExpansionPlan, Expr, Options, PlannedStage, Settings, ShardKey, StageClause, clauses,
-};
+use disruptor_syntax::{Body, ExpansionPlan, Expr, Options, PlannedStage, Settings, ShardKey, StageClause};
 use proc_macro2::{Ident, Span, TokenStream};
 use quote::{format_ident, quote, quote_spanned};
 
@@ -14,7 +12,6 @@ use super::{bind, call_site_at, local, local_at, pick, poll, progress_words, sha
 /// Generates the expression and the statements before it.
 pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     let settings = &body.settings;
-    let clauses = clauses(body);
     let place = settings.event.as_ref().map(|event| event.kind.span);
     let place = place.or(plan.stages.first().map(|stage| stage.name.span())).unwrap_or_else(Span::call_site);
     let first = match settings.event.as_ref().and_then(|event| event.value.as_ref()) {
@@ -53,7 +50,7 @@ pub(super) fn pipeline(body: &Body, plan: &ExpansionPlan) -> TokenStream {
     let mut stages = vec![];
     for (id, stage) in plan.stages.iter().enumerate() {
         let bare = StageClause::new(stage.name.clone());
-        let clause = clauses.get(&stage.name.to_string()).unwrap_or(&bare);
+        let clause = body.clause(&stage.name).unwrap_or(&bare);
         stages.push(self::stage(body, clause, stage, progress_words::workers(plan, id)));
     }
     let unused_exprs: Vec<_> = body.unused_exprs.iter().map(unused_value).collect();
@@ -173,13 +170,8 @@ fn stage(
     let bound = bind::handler(body, clause, planned);
     // Collects expressions that the stage can't use. They are emitted anyway, so that rustc reports any
     // errors inside them.
-    let mut unused: Vec<&Expr> = vec![];
     let is_broken = bind::is_broken(body, clause);
-    if is_broken {
-        unused.extend(start);
-        unused.extend(stop);
-        unused.extend(timeout);
-    }
+    let mut unused: Vec<_> = [start, stop, timeout].into_iter().flatten().filter(|_| is_broken).collect();
     if let (None, Some(ShardKey::Event(key))) = (&workers, shard) {
         unused.push(key);
     }
@@ -208,8 +200,7 @@ fn stage(
 /// Generates a pattern that names every field in the `input` setting, so that rustc reports any field that
 /// the event doesn't have.
 fn input(body: &Body) -> Option<TokenStream> {
-    let fields = body.settings.input.as_ref()?;
-    body.settings.event.as_ref().filter(|event| event.may_have_fields())?;
+    let fields = body.settings.input.as_ref().filter(|_| body.may_have_fields())?;
     let path = pick::pattern_path(body);
     Some(match (&fields[..], &body.settings.input_type) {
         ([field], Some(Expr { tokens: kind, span })) => {

@@ -12,7 +12,7 @@ use crate::lower::Lowered;
 pub(crate) fn plan(body: &Body, lowered: &Lowered) -> ExpansionPlan {
     let (mut stages, mut all) = (vec![], vec![]);
     for name in lowered.names() {
-        let clause = body.stages.iter().find(|clause| clause.name == *name);
+        let clause = body.clause(name);
         all.push(stages.len());
         let polled = clause.and_then(|clause| clause.options.poll);
         let workers = lowered.shards.valid_workers(name, clause).filter(|_| polled.is_none());

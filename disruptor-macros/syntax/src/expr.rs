@@ -3,7 +3,7 @@
 use proc_macro2::{Delimiter, Punct, Spacing, Span, TokenStream, TokenTree};
 
 use super::number::integer;
-use super::tokens::{bars, find, is_punct, position};
+use super::tokens::{angle_step, bars, find, find_punct, is_punct, position, to_stream};
 use crate::report::Location;
 
 /// An expression or type, as it is written.
@@ -26,7 +26,7 @@ pub struct Closure {
 impl Expr {
     /// Creates an expression from these tokens, or returns `None` if there are none.
     pub fn of(tokens: &[TokenTree]) -> Option<Self> {
-        Self::new(tokens.iter().cloned().collect())
+        Self::new(to_stream(tokens))
     }
 
     /// Creates an expression from these tokens, or returns `None` if there are none.
@@ -36,13 +36,13 @@ impl Expr {
     }
 
     /// Returns the tokens as a list.
-    fn list(&self) -> Vec<TokenTree> {
+    pub fn trees(&self) -> Vec<TokenTree> {
         self.tokens.clone().into_iter().collect()
     }
 
     /// Returns the location of the whole expression.
     pub fn place(&self) -> Location {
-        Location::of(&self.list()).unwrap_or_else(|| self.span.into())
+        Location::of(&self.trees()).unwrap_or_else(|| self.span.into())
     }
 
     /// Returns true for a closure expression such as `|x| x + 1`, whose parameter types rustc must infer.
@@ -51,29 +51,29 @@ impl Expr {
             TokenTree::Ident(word) => *word == "move" || *word == "static" || *word == "async",
             _ => false,
         };
-        let tokens = self.list();
+        let tokens = self.trees();
         let first = position(&tokens, &|token| !is_modifier(token));
         first.is_some_and(|first| is_punct(&tokens[first], '|'))
     }
 
     /// Returns true for a closure with `move`.
     pub fn is_move_closure(&self) -> bool {
-        let tokens = self.list();
-        let bar = position(&tokens, &|token| is_punct(token, '|')).filter(|_| self.is_closure());
+        let tokens = self.trees();
+        let bar = find_punct(&tokens, '|').filter(|_| self.is_closure());
         let before = bar.and_then(|bar| tokens[..bar].last());
         matches!(before, Some(TokenTree::Ident(word)) if *word == "move")
     }
 
     /// Returns the location of a closure's parameters, including both `|`.
     pub fn parameter_list(&self) -> Option<Location> {
-        let tokens = self.list();
+        let tokens = self.trees();
         let (open, close) = bars(&tokens).filter(|_| self.is_closure())?;
         Location::of(&tokens[open..=close])
     }
 
     /// Returns the result of a closure, if that is a closure expression.
     pub fn last_closure(&self) -> Option<Self> {
-        let tokens = self.list();
+        let tokens = self.trees();
         let start = bars(&tokens).map_or(0, |(_, close)| close + 1);
         let last: Vec<TokenTree> = match &tokens[start..] {
             // The result of a block is what follows its last `;`.
@@ -97,14 +97,13 @@ impl Expr {
         if !self.is_closure() {
             return None;
         }
-        let tokens = self.list();
+        let tokens = self.trees();
         let (open, close) = bars(&tokens)?;
         let between = &tokens[open + 1..close];
         // A comma between angle brackets belongs to a type. Commas of tuples are inside groups.
         let (mut depth, mut parameters) = (0_i32, vec![vec![]]);
         for (at, token) in between.iter().enumerate() {
-            let arrow = at > 0 && is_punct(&between[at - 1], '-');
-            depth += i32::from(is_punct(token, '<')) - i32::from(is_punct(token, '>') && !arrow);
+            depth += angle_step(between, at);
             if depth == 0 && is_punct(token, ',') {
                 parameters.push(vec![]);
             } else if let Some(parameter) = parameters.last_mut() {
@@ -119,9 +118,9 @@ impl Expr {
     /// Returns the type of the value if it is evident from the expression: `Type`, `Type::new(…)` or `Type =
     /// value`.
     pub fn kind(&self) -> Option<TokenStream> {
-        let mut tokens = self.list();
+        let mut tokens = self.trees();
         if let Some(at) = self.equals() {
-            return Some(tokens[..at].iter().cloned().collect());
+            return Some(to_stream(&tokens[..at]));
         }
         let mut last_phase = None;
         if let [path @ .., first, second, TokenTree::Ident(function), TokenTree::Group(arguments)] =
@@ -146,23 +145,21 @@ impl Expr {
         if let Some(phase) = last_phase {
             let bracket = |character| TokenTree::Punct(Punct::new(character, Spacing::Alone));
             tokens.push(bracket('<'));
-            for token in phase {
-                tokens.push(token);
-            }
+            tokens.extend(phase);
             tokens.push(bracket('>'));
         }
-        Some(tokens.iter().cloned().collect())
+        Some(to_stream(&tokens))
     }
 
     /// Returns the value of `Type = value`, or the whole expression if there is no type.
     pub fn value(&self) -> Self {
         let after = self.equals().map_or(0, |at| at + 1);
-        Self::of(&self.list()[after..]).unwrap_or_else(|| self.clone())
+        Self::of(&self.trees()[after..]).unwrap_or_else(|| self.clone())
     }
 
     /// Returns the position of the `=` in `Type = value`.
     fn equals(&self) -> Option<usize> {
-        let tokens = self.list();
+        let tokens = self.trees();
         let joint =
             |token: &TokenTree| matches!(token, TokenTree::Punct(punct) if punct.spacing() == Spacing::Joint);
         // Find a plain `=`, not one that is part of `==`, `<=` or `=>`. An `=` after a `|` is inside a
@@ -172,17 +169,14 @@ impl Expr {
             is_punct(&tokens[at], '=') && !joint(&tokens[at]) && (is_punct(before, '>') || !joint(before))
         };
         let equals = find(1..tokens.len(), &is_equals)?;
-        position(&tokens[..equals], &|token| is_punct(token, '|')).is_none().then_some(equals)
+        find_punct(&tokens[..equals], '|').is_none().then_some(equals)
     }
 
     /// Returns the value of an integer literal, or of a shift of two literals such as `1 << 16`.
     pub fn number(&self) -> Option<u128> {
-        let tokens = self.list();
-        match &tokens[..] {
+        match &self.trees()[..] {
             [one] => literal(one),
-            [left, TokenTree::Punct(first), TokenTree::Punct(second), right]
-                if first.as_char() == '<' && second.as_char() == '<' =>
-            {
+            [left, first, second, right] if is_punct(first, '<') && is_punct(second, '<') => {
                 literal(left)?.checked_shl(u32::try_from(literal(right)?).ok()?)
             }
             _ => None,

@@ -30,10 +30,13 @@ pub use fragments::{normalize_spacing, with_whole_fragments};
 pub use number::integer;
 pub use plan::{Declaration, ExpansionPlan, PlannedStage, Race, Workers};
 pub use report::{Location, Report};
-pub use tokens::{bars, field_name, find, is_joint, is_punct, option_end, position, without_whitespace};
+pub use tokens::{
+    angle_step, bars, field_name, find, find_punct, is_colon, is_group, is_joint, is_punct, option_end,
+    position, split_list, to_stream, without_whitespace,
+};
 pub use tree::{
-    Arg, Body, Clauses, EventSetting, KeyField, NamedPipeline, Options, Settings, ShardKey, StageClause,
-    Subject, WrittenOption, clauses, is_mut_reference,
+    Arg, Body, EventSetting, KeyField, NamedPipeline, Options, Settings, ShardKey, StageClause, Subject,
+    WrittenOption, is_mut_reference,
 };
 
 /// The size of the ring if the declaration has no `ring`.

@@ -22,9 +22,55 @@ pub fn position(tokens: &[TokenTree], is: &dyn Fn(&TokenTree) -> bool) -> Option
     tokens.iter().position(is)
 }
 
+/// Returns the position of the first such punctuation character.
+#[must_use]
+pub fn find_punct(tokens: &[TokenTree], character: char) -> Option<usize> {
+    position(tokens, &|token| is_punct(token, character))
+}
+
+/// Returns true if the token is a group with this delimiter.
+#[must_use]
+pub fn is_group(token: &TokenTree, delimiter: Delimiter) -> bool {
+    matches!(token, TokenTree::Group(group) if group.delimiter() == delimiter)
+}
+
+/// Returns true for a `:` that isn't the first half of `::`.
+#[must_use]
+pub fn is_colon(token: &TokenTree) -> bool {
+    is_punct(token, ':') && !is_joint(token, ":")
+}
+
+/// Returns a copy of the tokens as a stream.
+#[must_use]
+pub fn to_stream(tokens: &[TokenTree]) -> TokenStream {
+    tokens.iter().cloned().collect()
+}
+
 /// Returns the first position for which `is` returns true.
 pub fn find(mut places: Range<usize>, is: &dyn Fn(usize) -> bool) -> Option<usize> {
     places.find(|at| is(*at))
+}
+
+/// Returns how the token at this position changes the depth of angle brackets. The `>` of `->` closes none.
+#[must_use]
+pub fn angle_step(tokens: &[TokenTree], at: usize) -> i32 {
+    let is_arrow = at > 0 && is_punct(&tokens[at - 1], '-');
+    i32::from(is_punct(&tokens[at], '<')) - i32::from(is_punct(&tokens[at], '>') && !is_arrow)
+}
+
+/// Splits at the commas outside of angle brackets.
+#[must_use]
+pub fn split_list(tokens: &[TokenTree]) -> Vec<&[TokenTree]> {
+    let (mut depth, mut parts, mut start) = (0, vec![], 0);
+    for (at, token) in tokens.iter().enumerate() {
+        depth += angle_step(tokens, at);
+        if depth <= 0 && is_punct(token, ',') {
+            parts.push(&tokens[start..at]);
+            start = at + 1;
+        }
+    }
+    parts.push(&tokens[start..]);
+    parts
 }
 
 /// Returns the positions of the first two `|`, which enclose the parameters of a closure.

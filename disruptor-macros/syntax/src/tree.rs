@@ -1,6 +1,6 @@
 //! The declaration as a tree.
 
-use disruptor_topology::{Access, Mode, Seq};
+use disruptor_topology::{Access, Mode, Seq, Target};
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 
 use super::expr::Expr;
@@ -209,7 +209,51 @@ pub enum Arg {
     State,
 }
 
+impl Arg {
+    /// Returns true if the entry takes this part of the event.
+    #[must_use]
+    pub fn takes(&self, target: &Target) -> bool {
+        matches!(self, Self::Access { access, .. } if access.target == *target)
+    }
+
+    /// Returns true for `&mut *`.
+    #[must_use]
+    pub fn writes_event(&self) -> bool {
+        matches!(self, Self::Access { access, .. } if access.target == Target::Event && access.writes())
+    }
+}
+
 impl Body {
+    /// Returns the clause of this stage, if it has one.
+    #[must_use]
+    pub fn clause(&self, name: &Ident) -> Option<&StageClause> {
+        self.clause_named(&name.to_string())
+    }
+
+    /// Like [`Self::clause`], for a name as text.
+    #[must_use]
+    pub fn clause_named(&self, name: &str) -> Option<&StageClause> {
+        self.stages.iter().find(|clause| clause.name == name)
+    }
+
+    /// Returns the type of this stage's state, if it has one.
+    #[must_use]
+    pub fn state(&self, name: &Ident) -> Option<&Expr> {
+        self.clause(name)?.options.state.as_ref()
+    }
+
+    /// Returns true if this stage is an effect.
+    #[must_use]
+    pub fn is_effect(&self, name: &Ident) -> bool {
+        self.clause(name).is_some_and(|clause| clause.options.effect.is_some())
+    }
+
+    /// Returns true if the event type is declared, and may be a struct.
+    #[must_use]
+    pub fn may_have_fields(&self) -> bool {
+        self.settings.event.as_ref().is_some_and(EventSetting::may_have_fields)
+    }
+
     /// Returns true if the declaration contains nothing so far.
     pub fn is_empty(&self) -> bool {
         let Settings {
@@ -329,6 +373,26 @@ impl EventSetting {
 }
 
 impl StageClause {
+    /// Returns the accesses in the argument list, and where each is written.
+    pub fn accesses(&self) -> impl Iterator<Item = (&Access, Location)> {
+        self.args().iter().filter_map(|arg| match arg {
+            Arg::Access { access, place, .. } => Some((access, *place)),
+            _ => None,
+        })
+    }
+
+    /// Returns true if the argument list has `&[*]` or `&mut [*]`.
+    #[must_use]
+    pub fn takes_batch(&self) -> bool {
+        self.args().iter().any(|arg| arg.takes(&Target::Batch))
+    }
+
+    /// Returns true if the argument list has `end_of_batch`.
+    #[must_use]
+    pub fn takes_end_of_batch(&self) -> bool {
+        self.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch))
+    }
+
     /// Returns the entries of the argument list; none if there is no list.
     pub fn args(&self) -> &[Arg] {
         self.args.as_deref().unwrap_or_default()
@@ -427,35 +491,5 @@ pub fn is_mut_reference(rest: &[TokenTree]) -> bool {
             is_punct(colon, ':') && is_punct(and, '&') && *word == "mut"
         }
         _ => false,
-    }
-}
-
-/// Finds clauses by the name of their stage.
-#[derive(Clone, Copy)]
-pub struct Clauses<'a>(&'a [StageClause]);
-
-/// Returns a view of the clauses in which they can be found by name.
-#[must_use]
-pub fn clauses(body: &Body) -> Clauses<'_> {
-    Clauses(&body.stages)
-}
-
-impl<'a> Clauses<'a> {
-    /// Returns the clause of this stage, if it has one.
-    #[must_use]
-    pub fn get(self, name: &str) -> Option<&'a StageClause> {
-        self.0.iter().find(|clause| clause.name == name)
-    }
-
-    /// Returns the type of this stage's state, if it has one.
-    #[must_use]
-    pub fn state(self, name: &Ident) -> Option<&'a Expr> {
-        self.get(&name.to_string())?.options.state.as_ref()
-    }
-
-    /// Returns true if this stage is an effect.
-    #[must_use]
-    pub fn is_effect(self, name: &Ident) -> bool {
-        self.get(&name.to_string()).is_some_and(|clause| clause.options.effect.is_some())
     }
 }

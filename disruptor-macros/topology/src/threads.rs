@@ -227,6 +227,25 @@ mod tests {
         threads(body, most, |_, _| {})
     }
 
+    fn generator(mut seed: u64) -> impl FnMut(u64) -> u64 {
+        move |below| {
+            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+            (seed >> 33) % below
+        }
+    }
+
+    /// Returns chains that have each possible arrow with a chance of one in `odds`.
+    fn random_body(stages: usize, odds: u64, random: &mut impl FnMut(u64) -> u64) -> String {
+        let mut body = String::new();
+        for stage in 0..stages {
+            body += &format!("< s{stage} >");
+            for earlier in (0..stage).filter(|_| random(odds) == 0) {
+                body += &format!("< s{earlier} -> s{stage} >");
+            }
+        }
+        body
+    }
+
     /// Simulates how the runtime runs the threads. A thread proceeds when all upstream stages of its first
     /// stage are done. Every stage must run, and only after its upstream stages.
     fn sound(plan: &Plan, threads: &[Vec<StageId>]) {
@@ -279,21 +298,9 @@ mod tests {
         }
         // On random graphs of eight stages, every thread count must be achievable. `sound` simulates each
         // result.
-        let mut seed: u64 = 7;
-        let mut random = |below: u64| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (seed >> 33) % below
-        };
+        let mut random = generator(7);
         for _ in 0..300 {
-            let mut body = String::from("< s0 >");
-            for stage in 1..8 {
-                body += &format!("< s{stage} >");
-                for earlier in 0..stage {
-                    if random(4) == 0 {
-                        body += &format!("< s{earlier} -> s{stage} >");
-                    }
-                }
-            }
+            let body = random_body(8, 4, &mut random);
             for most in 1..=8 {
                 let threads = plain(&body, most).unwrap_or_else(|least| panic!("{most} of {body}: {least}"));
                 assert_eq!(threads.split(' ').count(), most, "{body}");
@@ -344,21 +351,9 @@ mod tests {
 
     #[test]
     fn there_is_no_way_to_fewer_threads_than_were_found() {
-        let mut seed: u64 = 11;
-        let mut random = |below: u64| {
-            seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            (seed >> 33) % below
-        };
+        let mut random = generator(11);
         for _ in 0..600 {
-            let mut body = String::from("< s0 >");
-            for stage in 1..6 {
-                body += &format!("< s{stage} >");
-                for earlier in 0..stage {
-                    if random(3) == 0 {
-                        body += &format!("< s{earlier} -> s{stage} >");
-                    }
-                }
-            }
+            let body = random_body(6, 3, &mut random);
             let graph = parse(&body).expect(&body);
             let plan = check(&graph).expect(&body);
             let workers = (0..6).map(|_| usize::from(random(5) == 0)).collect();

@@ -2,13 +2,15 @@
 
 use disruptor_syntax::service::split_returned;
 use disruptor_syntax::settings::{self, OPTIONS};
-use disruptor_syntax::{Expr, clauses, is_joint, is_punct, normalize_spacing, option_end, position};
+use disruptor_syntax::{
+    Expr, find_punct, is_colon, is_punct, normalize_spacing, option_end, split_list, to_stream,
+};
 use proc_macro2::{Delimiter, Group, Ident, TokenStream, TokenTree};
 
 use super::code::{code, variable};
 use super::{
     Context, HIDDEN, Handler, HandlerSource, completed, entry, statement, value_statement, visible_if,
-    without_source,
+    word_if,
 };
 
 impl Context<'_> {
@@ -33,7 +35,7 @@ impl Context<'_> {
             (options, rest) = (Some(group), after);
         }
         let (arguments, count) = arguments(list);
-        let state = clauses(self.body).state(name);
+        let state = self.body.state(name);
         // In a service, generate the options before the handler. The handler's tokens depend on the option
         // `state`, and no word may be preceded by tokens that depend on it.
         let (early, options) = match options {
@@ -47,9 +49,7 @@ impl Context<'_> {
             _ => {
                 let is_function =
                     self.chains.contains(name) && self.handler_source(name) == HandlerSource::Function;
-                let (shown, name) =
-                    (visible_if(is_function), if is_function { name.clone() } else { without_source(name) });
-                code("{ $0 $1 }", &[&shown, &name])
+                word_if(is_function, name, "{ $0 $1 }")
             }
         };
         // The hooks and `join` get the state, and not the handler.
@@ -73,29 +73,12 @@ fn arguments(list: Option<&Group>) -> (TokenStream, usize) {
         return (code(event, &[]), 3);
     };
     let tokens = normalize_spacing(list.stream());
-    let (mut arguments, mut count, mut rest) = (TokenStream::new(), 0, &tokens[..]);
-    while !rest.is_empty() {
-        let (argument, after) = rest.split_at(end(rest));
-        rest = after.get(1..).unwrap_or_default();
-        arguments.extend(self::argument(argument));
-        count += 1;
-    }
+    let mut written = split_list(&tokens);
+    written.pop_if(|last| last.is_empty());
+    let mut arguments: TokenStream = written.iter().map(|written| argument(written)).collect();
     let end = "let __parts = (__parts, { use __words::arguments::*; #[cfg(any())] () }).0;";
     arguments.extend(code(end, &[]));
-    (arguments, count)
-}
-
-/// Returns where the first argument ends. A comma between angle brackets belongs to a type.
-fn end(tokens: &[TokenTree]) -> usize {
-    let mut depth = 0_i32;
-    for (at, token) in tokens.iter().enumerate() {
-        let arrow = at > 0 && is_punct(&tokens[at - 1], '-');
-        depth += i32::from(is_punct(token, '<')) - i32::from(is_punct(token, '>') && !arrow);
-        if depth <= 0 && is_punct(token, ',') {
-            return at;
-        }
-    }
-    tokens.len()
+    (arguments, written.len())
 }
 
 /// Generates the code for an argument: `&field`, `&mut field: Type`, `&*`, `&mut [*]` or `sequence`. The code
@@ -122,16 +105,14 @@ fn argument(written: &[TokenTree]) -> TokenStream {
         );
         // The type of a channel, however much of it is typed.
         let kind = kind.or_else(|| match written {
-            [_, colon, kind @ ..] if is_punct(colon, ':') && !kind.is_empty() => {
-                Some(kind.iter().cloned().collect())
-            }
+            [_, colon, kind @ ..] if is_punct(colon, ':') && !kind.is_empty() => Some(to_stream(kind)),
             _ => None,
         });
         let value = kind.map(|kind| code("let __parts = (__parts.0, __words::slot::<$0>());", &[&kind]));
         let template = "let __parts = (__parts, { use __words::arguments::*; $0 $1 }); $2";
         return code(template, &[&shown, word, &value]);
     }
-    let colon = position(taken, &|token| is_punct(token, ':')).unwrap_or(taken.len());
+    let colon = find_punct(taken, ':').unwrap_or(taken.len());
     let (taken, kind) = (&taken[..colon], taken.get(colon + 1..).filter(|kind| !kind.is_empty()));
     let is_field = matches!(taken, [TokenTree::Ident(_) | TokenTree::Literal(_), ..]);
     let given = match taken {
@@ -143,12 +124,8 @@ fn argument(written: &[TokenTree]) -> TokenStream {
         _ if is_mut => "&mut *__slot",
         _ => "&*__slot",
     };
-    let field =
-        if is_field { taken.iter().cloned().collect() } else { code("disruptor_method::<()>()", &[]) };
-    let kind = kind.map(|kind| {
-        let kind: TokenStream = kind.iter().cloned().collect();
-        code("let _ = None::<$0>;", &[&kind])
-    });
+    let field = if is_field { to_stream(taken) } else { code("disruptor_method::<()>()", &[]) };
+    let kind = kind.map(|kind| code("let _ = None::<$0>;", &[&to_stream(kind)]));
     let template = "let __parts = (__parts, { use __words::arguments::*; #[cfg(all())] &__slot.$0 }); \
                     let __parts = (__parts.0, $1); $2";
     code(template, &[&field, &code(given, &[]), &kind])
@@ -210,7 +187,7 @@ fn option(written: &[TokenTree], handler: &str) -> TokenStream {
     let shown = visible_if(settings::find(OPTIONS, &name.to_string()).is_some());
     let word = entry("options", &code("$0 $1;", &[&shown, name]));
     let value = match rest {
-        [colon, value @ ..] if is_punct(colon, ':') && !is_joint(colon, ":") => value,
+        [colon, value @ ..] if is_colon(colon) => value,
         _ => return word,
     };
     let value = match (name.to_string().as_str(), value) {

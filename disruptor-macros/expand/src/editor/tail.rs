@@ -2,7 +2,7 @@
 //! reference for each stage name in a chain, and a value of the pipeline's type.
 
 use disruptor_syntax::service::{GENERATED_EVENT, Service};
-use disruptor_syntax::{Arg, Body, ExpansionPlan, PlannedStage, StageClause, clauses};
+use disruptor_syntax::{Body, ExpansionPlan, PlannedStage, StageClause};
 use proc_macro2::{Ident, Span, TokenStream};
 
 use super::code::{code, variable};
@@ -50,8 +50,8 @@ pub(super) fn names(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
     // another stage's name.
     let (mut names, mut others) = (TokenStream::new(), TokenStream::new());
     for (at, stage) in context.stages.iter().enumerate() {
-        let is_function = clauses(context.body).get(&stage.to_string()).is_some()
-            && context.handler_source(stage) == HandlerSource::Function;
+        let is_function =
+            context.body.clause(stage).is_some() && context.handler_source(stage) == HandlerSource::Function;
         if !is_function
             && context.handler_source(stage) != HandlerSource::Field
             && !context.stages[..at].contains(stage)
@@ -90,8 +90,7 @@ fn service_types(body: &Body, service: &Service) -> TokenStream {
     // Unlike the struct that the service runs with, this one has the types that the handlers get.
     let mut fields = TokenStream::new();
     for (name, kind) in service.generated_fields.iter().flatten() {
-        let kind: Vec<_> = kind.tokens.clone().into_iter().collect();
-        fields.extend(code("$0: $1,", &[name, &completed_type(&kind)]));
+        fields.extend(code("$0: $1,", &[name, &completed_type(&kind.trees())]));
     }
     let event = Ident::new(GENERATED_EVENT, Span::call_site());
     code("type DisruptorInput = $0; struct $1 { $2 }", &[&input, &event, &fields])
@@ -105,12 +104,8 @@ fn documentation(context: &Context<'_>, plan: &ExpansionPlan, stage: &PlannedSta
             if name == "journal" { "is synced to the service's log" } else { "is on a quorum of replicas" };
         return format!("The service provides `{name}`. Later stages get a call after its input {done}.");
     }
-    let mut list = String::new();
-    for arg in clauses(context.body).get(&name).map_or(&[][..], StageClause::args) {
-        if let Arg::Access { access, .. } = arg {
-            list += &format!("{}{access}", if list.is_empty() { "" } else { ", " });
-        }
-    }
+    let accesses = context.body.clause(&stage.name).into_iter().flat_map(StageClause::accesses);
+    let list = accesses.map(|(access, _)| access.to_string()).collect::<Vec<_>>().join(", ");
     let mut text = format!("The stage `{name}`");
     if !list.is_empty() {
         text += &format!(", which takes `{list}`");
@@ -134,7 +129,7 @@ pub(super) fn value(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
         let name = without_source(&stage.name);
         if let Some(rule) = stage.polled {
             let bare = StageClause::new(stage.name.clone());
-            let clause = clauses(context.body).get(&stage.name.to_string()).unwrap_or(&bare);
+            let clause = context.body.clause(&stage.name).unwrap_or(&bare);
             let config = poll::config(context.body, clause, stage, rule);
             pollers.extend(code("$0: __words::poller($1, $2),", &[&name, &ring, &config]));
             continue;
@@ -149,7 +144,7 @@ pub(super) fn value(context: &Context<'_>, plan: &ExpansionPlan) -> TokenStream 
         let handler = of_stage(true).or_else(|| of_stage(false)).map(|at| variable("handler", at));
         // The setting `clear` adds a stage that has no handler here.
         let handler = handler.map_or_else(|| code("()", &[]), |handler| code("$0", &[&handler]));
-        if context.body.settings.event.is_none() && clauses(context.body).state(&stage.name).is_none() {
+        if context.body.settings.event.is_none() && context.body.state(&stage.name).is_none() {
             // Without an `event` setting, let the editor infer the event type from this handler.
             let template = "let _ = __disruptor::handler($0, __words::another(&$1)).disruptor_by_ref();";
             seen.extend(code(template, &[&ring, &handler]));

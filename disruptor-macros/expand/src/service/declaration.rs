@@ -1,7 +1,7 @@
 //! The implementation of `Declaration`: the types and constants that describe a service.
 
 use disruptor_syntax::service::Service;
-use disruptor_syntax::{Body, ExpansionPlan, Expr, NamedPipeline, ShardKey, clauses, without_whitespace};
+use disruptor_syntax::{Body, ExpansionPlan, Expr, NamedPipeline, ShardKey, without_whitespace};
 use proc_macro2::{Ident, TokenStream};
 use quote::{quote, quote_spanned};
 
@@ -16,7 +16,7 @@ pub(super) fn items(
     declared: &ExpansionPlan,
     marker: &TokenStream,
 ) -> Option<TokenStream> {
-    let (settings, ring) = (&body.settings, service.ring.as_ref()?);
+    let ring = service.ring.as_ref()?;
     let input_type = checked(body.settings.input_type.as_ref()?, &["Stored"]);
     let reply_type = checked(&service.reply.as_ref()?.1, &["Stored", "CopiedToCaller"]);
     let event = types::event(body);
@@ -28,7 +28,7 @@ pub(super) fn items(
     let (mut infos, mut states, mut targets) = (vec![], vec![], vec![]);
     for (id, stage) in ring.plan.stages[..ring.collector].iter().enumerate() {
         let name = stage.name.to_string();
-        let clause = clauses(body).get(&name)?;
+        let clause = body.clause_named(&name)?;
         let (options, channels) = (&clause.options, &service.stage(&stage.name).channels);
         let kind = match (&options.state, options.effect) {
             (Some(state), _) => {
@@ -56,13 +56,8 @@ pub(super) fn items(
             quote!(__service::StageInfo::new(#name, __service::StageKind::#kind, #workers) #key #sends),
         );
     }
-    let name = settings.name.as_ref().map_or_else(
-        || {
-            let name = named.name.to_string();
-            quote!(#name)
-        },
-        |_| quote!(DISRUPTOR_NAME),
-    );
+    let name = named.name.to_string();
+    let name = if body.settings.name.is_some() { quote!(DISRUPTOR_NAME) } else { quote!(#name) };
     let targets = (!targets.is_empty())
         .then(|| quote!(const TARGETS: &'static [__service::Target] = &[#(#targets),*];));
     let partition = service.partition.as_ref().map(|Expr { tokens: key, span }| {

@@ -2,7 +2,7 @@
 //! declares none.
 
 use disruptor_syntax::service::Service;
-use disruptor_syntax::{Arg, Body, EventSetting, Expr, clauses, field_name};
+use disruptor_syntax::{Arg, Body, EventSetting, Expr, field_name};
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 use quote::{quote, quote_spanned};
 
@@ -147,7 +147,7 @@ fn generated(
 fn taken_before_returned(body: &Body, service: &Service, name: &str) -> Option<Span> {
     let ring = service.ring.as_ref()?;
     for id in &ring.order {
-        let clause = clauses(body).get(&ring.plan.stages[*id].name.to_string())?;
+        let clause = body.clause(&ring.plan.stages[*id].name)?;
         for (at, arg) in clause.args().iter().enumerate() {
             if let Arg::Access { field: Some(field), .. } = arg
                 && field_name(field) == name

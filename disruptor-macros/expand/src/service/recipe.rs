@@ -1,7 +1,7 @@
 //! The method `service`, and the recipe from which each recovery builds the pipeline.
 
 use disruptor_syntax::service::{Service, ServiceRing};
-use disruptor_syntax::{Body, ExpansionPlan, NamedPipeline, clauses};
+use disruptor_syntax::{Body, ExpansionPlan, NamedPipeline};
 use proc_macro2::{Ident, TokenStream, TokenTree};
 use quote::{format_ident, quote, quote_spanned};
 
@@ -20,7 +20,7 @@ pub(super) fn items(
     let (marker, event, ring) = (marker(named, fields), types::event(body), service.ring.as_ref()?);
     let (mut variables, mut steps, mut stages, mut places) = (vec![], vec![], vec![], vec![]);
     for (id, planned) in ring.plan.stages[..ring.collector].iter().enumerate() {
-        let (clause, name) = (clauses(body).get(&planned.name.to_string())?, &planned.name);
+        let (clause, name) = (body.clause(&planned.name)?, &planned.name);
         let field = fields.iter().find(|field| *field.name == planned.name);
         let (workers, variable) = (progress_words::workers(&ring.plan, id), step_variable(id));
         let options = options::options(body, clause, false);
@@ -46,8 +46,8 @@ pub(super) fn items(
     let (shared_count, layout) = (progress_words::all(&ring.shared), layout(body, ring));
     let (shared_wait, producer_wait) =
         (value::shared_wait(&body.settings), value::producer_wait(&body.settings));
-    let calls = settings(body, ring, (&ring.plan, &ring.declared_heads), &marker);
-    let shared_calls = settings(body, ring, (&ring.shared, &ring.shared_declared_heads), &marker);
+    let calls = settings(body, ring, &ring.plan, &ring.declared_heads, &marker);
+    let shared_calls = settings(body, ring, &ring.shared, &ring.shared_declared_heads, &marker);
     let (name, names, givens) =
         (&named.name, fields.iter().map(|field| field.name), fields.iter().map(given));
     let states = fields.iter().filter_map(|field| {
@@ -153,16 +153,14 @@ fn method(
     let (name, builder) = (&named.name, format_ident!("{}Builder", named.name));
     let kinds: Vec<_> = fields.iter().map(|field| &field.kind).collect();
     quote_mixed! {
-        impl<#(#kinds),*> #name<#(#kinds),*> {
-            /// The service with these handlers, not yet started.
-            pub fn service<#(#parameters: 'static),*>(self) -> #builder
-            where
-                #(#bounds,)*
-            {
-                #code
-            }
-        }
-    }
+    impl<#(#kinds),*> #name<#(#kinds),*> {
+        /// The service with these handlers, not yet started.
+        pub fn service<#(#parameters: 'static),*>(self) -> #builder
+        where
+            #(#bounds,)*
+        {
+            #code
+        } } }
 }
 
 /// If the stage begins a part of a split thread, generates the `wait` and the `core` of the declared thread.
@@ -171,17 +169,15 @@ fn inherited_options(body: &Body, ring: &ServiceRing, id: usize) -> Option<Token
     let (plan, heads) = plans
         .into_iter()
         .find(|(plan, heads)| plan.stages[id].previous_on_thread.is_none() && heads[id] != id)?;
-    let options = &clauses(body).get(&plan.stages[heads[id]].name.to_string())?.options;
+    let options = &body.clause(&plan.stages[heads[id]].name)?.options;
     let wait = options.wait.as_ref().map(options::wait).map(|wait| quote_mixed!(.wait(#wait)));
     let core = options::method("core", options.core.as_ref());
     Some(quote!(#wait #core))
 }
 
 /// Returns the first stage of each thread that takes an entry of the list `cores`.
-fn unpinned(body: &Body, ring: &ServiceRing, (plan, heads): (&ExpansionPlan, &[usize])) -> Vec<usize> {
-    let has_core = |id: usize| {
-        clauses(body).get(&plan.stages[id].name.to_string()).is_some_and(|it| it.options.core.is_some())
-    };
+fn unpinned(body: &Body, ring: &ServiceRing, plan: &ExpansionPlan, heads: &[usize]) -> Vec<usize> {
+    let has_core = |id: usize| body.clause(&plan.stages[id].name).is_some_and(|it| it.options.core.is_some());
     let firsts = (0..plan.stages.len()).filter(|id| plan.stages[*id].previous_on_thread.is_none());
     firsts.filter(|id| !has_core(heads[*id]) && Some(*id) != ring.replicate).collect()
 }
@@ -191,17 +187,18 @@ fn unpinned(body: &Body, ring: &ServiceRing, (plan, heads): (&ExpansionPlan, &[u
 fn settings(
     body: &Body,
     ring: &ServiceRing,
-    (plan, heads): (&ExpansionPlan, &[usize]),
+    plan: &ExpansionPlan,
+    heads: &[usize],
     marker: &TokenStream,
 ) -> Vec<TokenStream> {
-    let threads: Vec<_> = unpinned(body, ring, (plan, heads)).iter().map(|id| heads[*id]).collect();
+    let threads: Vec<_> = unpinned(body, ring, plan, heads).iter().map(|id| heads[*id]).collect();
     value::calls(&body.settings, &|list| quote!(__service::cores::<#marker>(#list, &[#(#threads),*])))
 }
 
 /// Generates the description of the ring's threads.
 fn layout(body: &Body, ring: &ServiceRing) -> TokenStream {
     let (unpinned, has_cores) =
-        (unpinned(body, ring, (&ring.plan, &ring.declared_heads)), body.settings.cores.is_some());
+        (unpinned(body, ring, &ring.plan, &ring.declared_heads), body.settings.cores.is_some());
     // Such a ring has no shards, so each stage's index is also its progress word.
     let fusable = &ring.fusable;
     let replicate = match ring.replicate.map(|id| progress_words::first(&ring.plan, id)) {

@@ -1,6 +1,6 @@
 //! Steps: a stage's handler together with the closure that calls the handler for a slot of the ring.
 
-use disruptor_syntax::service::{Channel, Parameter, Service, ServiceStage};
+use disruptor_syntax::service::{Channel, Parameter, Service};
 use disruptor_syntax::{Arg, Body, Expr, Options, PlannedStage, ShardKey, StageClause, field_name};
 use disruptor_topology::Mode;
 use proc_macro2::{Ident, Span, TokenStream};
@@ -136,10 +136,6 @@ fn sender(channel: &Channel) -> Ident {
 }
 
 impl Step<'_> {
-    fn stage(&self) -> &ServiceStage {
-        self.service.stage(&self.clause.name)
-    }
-
     /// Returns true if the macro generates the event, whose fields are `Option`s.
     fn has_optional_fields(&self) -> bool {
         self.service.generated_fields.is_some()
@@ -151,7 +147,7 @@ impl Step<'_> {
         let (id, event, options) = (self.id, types::event(self.body), &self.clause.options);
         let (handler, mut call) = self.handler();
         let mut senders = TokenStream::new();
-        for channel in &self.stage().channels {
+        for channel in &self.service.stage(&self.clause.name).channels {
             let (sender, kind, target) = (sender(channel), &channel.kind.tokens, channel.target_name());
             let new = quote_spanned!(call_site_at(channel.kind.span)=> __service::sender::<#kind>(#target));
             senders.extend(quote!(let mut #sender = #new;));
@@ -173,7 +169,7 @@ impl Step<'_> {
             }
             _ => {
                 let is_here = self.has_handler();
-                let commits = self.clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch));
+                let commits = self.clause.takes_end_of_batch();
                 match options.effect {
                     Some(_) => (
                         quote_mixed!(__service::effect(__wiring, #id, #is_here, #commits)),
@@ -359,7 +355,14 @@ impl Step<'_> {
             match field {
                 Some(_) if self.has_optional_fields() && at == self.clause.arity() => {}
                 Some(field) if self.has_optional_fields() => {
-                    let otherwise = self.without_value(&field_name(field));
+                    // A field has no value if the stage that returns it was added to the service later. A
+                    // plain stage only writes fields, so it can be left out too. Any other stage would lose
+                    // the call.
+                    let field = field_name(field);
+                    let otherwise = match self.clause.options {
+                        Options { state: None, effect: None, .. } => quote!(__service::Ok(())),
+                        _ => quote!(__service::not_returned(#field)),
+                    };
                     typed.push(quote!(let __service::Some(#name) = #name else { return #otherwise };));
                 }
                 _ => typed.extend(kind.as_ref().map(|kind| quote!(let #name: &#mutable #kind = #name;))),
@@ -377,16 +380,6 @@ impl Step<'_> {
             }
         });
         quote_mixed!(let __call = (); #fields #(#whole)* #(#typed)*)
-    }
-
-    /// Generates the result of a call in which a field has no value, because the stage that returns it was
-    /// added to the service later. A plain stage only writes fields, so it can be left out too. Any other
-    /// stage would lose the call.
-    fn without_value(&self, field: &str) -> TokenStream {
-        match self.clause.options {
-            Options { state: None, effect: None, .. } => quote!(__service::Ok(())),
-            _ => quote!(__service::not_returned(#field)),
-        }
     }
 
     /// Requires `Sync` for any data that this stage and another stage may read at the same time.

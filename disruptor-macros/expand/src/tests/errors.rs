@@ -2,6 +2,11 @@
 
 use super::{errors, expand, pretty};
 
+#[track_caller]
+fn accepts(declaration: &str) {
+    assert_eq!(errors(declaration), [""; 0], "for `{declaration}`");
+}
+
 /// Returns the only error of a declaration.
 fn error(declaration: &str) -> String {
     let mut all = errors(declaration);
@@ -86,7 +91,7 @@ fn a_timeout_that_is_never_called_is_an_error() {
         "PhasedBackoff::before(mine())",
     ] {
         let body = format!("a {{ wait: {wait} }}; b {{ timeout: |b| b.flush() }}; < a + b >");
-        assert_eq!(errors(&body), [""; 0], "for `{body}`");
+        accepts(&body);
     }
 }
 
@@ -159,7 +164,7 @@ fn a_missing_semicolon_is_reported_where_it_belongs() {
     rejects("event: T; ring: 64 b(&x) = g; < a -> b >", "`ring` must end with `;`", "put `;` before `b`");
     rejects("a { batch: 4; core: 2 }; < a >", "options must be separated by `,`, not `;`", "write `,`");
     for fine in ["a = |event: &T, wait: i64, _: bool| {}; < a >", "event: T<{ N == 1 }> = T::new(); < a >"] {
-        assert_eq!(errors(fine), [""; 0], "for `{fine}`");
+        accepts(fine);
     }
 }
 
@@ -236,7 +241,7 @@ fn a_closure_with_a_wrong_number_of_parameters_is_an_error() {
         "the closure of stage `a` has 2 parameters, but is called with `(&event, sequence, end_of_batch)`";
     rejects("a = |event, _| drop(event); < a >", text, "give the closure 1 or 3 parameters");
     let fine = "event: T; a(&raw, &mut out) = |raw: &Map<K, fn(V) -> W>, (a, b),| a | b; < a >";
-    assert_eq!(errors(fine), [""; 0]);
+    accepts(fine);
 }
 
 #[test]
@@ -301,7 +306,7 @@ fn an_event_value_without_a_type_is_an_error() {
         "Vec<[u8; 4]>",
         "()",
     ] {
-        assert_eq!(errors(&format!("event: {kind}; a; < a >")), [""; 0], "for `{kind}`");
+        accepts(&format!("event: {kind}; a; < a >"));
     }
 }
 
@@ -324,7 +329,7 @@ fn mistakes_in_named_pipelines_are_errors() {
     rejects("event: T; a(&x:) = f; < a >", "the field's type is missing", "leave the `:` out");
     let fine = "/// Doc.\n #[derive(Debug)] pub(crate) struct Orders; event: T; wait: Mine = make(); \
                 a(&x) = f; b(&x: Map<u8, T>, end_of_batch) { wait: whatever() }; < a -> b >";
-    assert_eq!(errors(fine), [""; 0]);
+    accepts(fine);
 }
 
 #[test]
@@ -346,7 +351,7 @@ fn a_closure_that_writes_what_its_stage_reads_is_an_error() {
         "`|x, y|`",
     );
     let bare = |closure: &str| {
-        assert_eq!(errors(&format!("a = {closure}; < a -> b >")), [""; 0]);
+        accepts(&format!("a = {closure}; < a -> b >"));
         let found = errors(&format!("a = {closure}; < (a, b) >"));
         assert!(found[0].starts_with("`a` and `b` may run at the same time: `a` writes the whole event"));
     };
@@ -363,7 +368,7 @@ fn a_closure_that_writes_what_its_stage_reads_is_an_error() {
         "|_, event, _| event.x = 5",
     ];
     for closure in fine {
-        assert_eq!(errors(&format!("event: T; a = {closure}; < (a, b) >")), [""; 0], "{closure}");
+        accepts(&format!("event: T; a = {closure}; < (a, b) >"));
     }
 }
 
@@ -409,10 +414,7 @@ fn impossible_shards_are_errors() {
         "{beside:?}"
     );
     assert_eq!(errors("event: T; a(&x, &mut y) { shard: &x } = f; < [a; 2] -> [b; N + 1] -> a >").len(), 1);
-    assert_eq!(
-        errors("event: T; a(&x, &mut y) { shard: &x } = f; < [a; 2] -> [b; N + 1] > < a -> c >"),
-        [""; 0]
-    );
+    accepts("event: T; a(&x, &mut y) { shard: &x } = f; < [a; 2] -> [b; N + 1] > < a -> c >");
 }
 
 #[test]
@@ -474,7 +476,7 @@ fn a_thread_limit_that_is_too_low_or_unknown_is_an_error() {
         "threads: 1; a { core: 1 }; < a -> (b, c) -> d >",
         "threads: 2; < [work; 2] >",
     ] {
-        assert_eq!(errors(enough), [""; 0], "{enough}");
+        accepts(enough);
     }
 }
 
@@ -539,7 +541,7 @@ fn impossible_pollers_are_errors() {
         "struct Orders; event: T; a { poll: end }; b { wait: w() }; < a -> b >",
         "threads: 1; a { poll: end }; < b -> a > < b -> c >",
     ] {
-        assert_eq!(errors(fine), [""; 0], "for `{fine}`");
+        accepts(fine);
     }
     let needs = "these stages need at least 2 threads";
     rejects("threads: 1; a { poll: end }; < b -> a -> c >", needs, "write `threads: 2;`");

@@ -9,6 +9,13 @@ fn lines(declaration: &str) -> usize {
     pretty(declaration).lines().count() - 2
 }
 
+#[track_caller]
+fn assert_contains(code: &str, parts: &[&str]) {
+    for written in parts {
+        assert!(code.contains(written), "`{written}` in:\n{code}");
+    }
+}
+
 #[test]
 fn the_lmax_pipeline_has_at_most_a_hundred_lines() {
     let lines = lines(LMAX);
@@ -117,53 +124,65 @@ fn followers_of_a_released_poller_wait_for_its_upstreams() {
         words.join(" ").replace("< ", "<").replace(", >", ">").replace(",>", ">")
     };
     let code = squeezed("p { poll: release }; q { poll: release }; < a -> p -> q -> b > < a -> c >");
-    for written in [
-        // `a` wakes `p` and `c`. It also wakes `q` and `b`, which wait for `a` once the pollers are dropped.
-        "launch::<Head, (S1::Wait, (S2::Wait, (S3::Wait, S4::Wait)))>(__plan, 0)",
-        "poller::<After<0>, (S2::Wait, S3::Wait)>(__plan, 1)",
-        "poller::<AfterPoller<1, After<0>>, S3::Wait>(__plan, 2)",
-        "launch::<AfterPoller<2, AfterPoller<1, After<0>>>, W>(__plan, 3)",
-        "type First = S0::Wait;",
-    ] {
-        assert!(code.contains(written), "`{written}` in:\n{code}");
-    }
+    assert_contains(
+        &code,
+        &[
+            // `a` wakes `p` and `c`. It also wakes `q` and `b`, which wait for `a` once the pollers are dropped.
+            "launch::<Head, (S1::Wait, (S2::Wait, (S3::Wait, S4::Wait)))>(__plan, 0)",
+            "poller::<After<0>, (S2::Wait, S3::Wait)>(__plan, 1)",
+            "poller::<AfterPoller<1, After<0>>, S3::Wait>(__plan, 2)",
+            "launch::<AfterPoller<2, AfterPoller<1, After<0>>>, W>(__plan, 3)",
+            "type First = S0::Wait;",
+        ],
+    );
     // If a released poller was a gate, the producer waits for the poller's upstream stages instead. If there
     // are no upstream stages, multiple producers wait for each other.
     let code = squeezed("p { poll: release }; < a -> p >");
-    assert!(code.contains("type Gates = __disruptor::AfterPoller<1, __disruptor::After<0>>;"), "{code}");
-    assert!(code.contains("launch::<Head, (S1::Wait, W)>(__plan, 0)"), "{code}");
+    assert_contains(
+        &code,
+        &[
+            "type Gates = __disruptor::AfterPoller<1, __disruptor::After<0>>;",
+            "launch::<Head, (S1::Wait, W)>(__plan, 0)",
+        ],
+    );
     let code = squeezed("p { poll: release }; < p > < a >");
-    assert!(code.contains("type Gates = (__disruptor::PollerGate<0>, __disruptor::After<1>);"), "{code}");
-    assert!(code.contains("type First = (S0::Wait, S1::Wait);"), "{code}");
+    assert_contains(
+        &code,
+        &[
+            "type Gates = (__disruptor::PollerGate<0>, __disruptor::After<1>);",
+            "type First = (S0::Wait, S1::Wait);",
+        ],
+    );
     let code = squeezed("producers: multi; p { poll: release }; < p > < a >");
-    assert!(code.contains("type First = (S0::Wait, (W, S1::Wait));"), "{code}");
+    assert_contains(&code, &["type First = (S0::Wait, (W, S1::Wait));"]);
     // A poller that ends the pipeline when it is dropped needs no special barrier.
     let code = squeezed("p { poll: end }; < p -> a >");
-    assert!(code.contains("launch::<After<0>, W>(__plan, 1)"), "{code}");
+    assert_contains(&code, &["launch::<After<0>, W>(__plan, 1)"]);
     assert!(!code.contains("AfterPoller"), "{code}");
 }
 
 #[test]
 fn a_thread_limit_fuses_stages() {
     let code = pretty("threads: 2; < a -> (b, c) -> d >");
-    for written in [
-        // `a`, `b` and `c` share a thread, so `a` has no other thread to wake.
-        "let (__h2, __tail) = self.c.fuse::<S3::Wait, _>(__plan, 2, ());",
-        "let (__h1, __tail) = self.b.fuse::<S3::Wait, _>(__plan, 1, __tail);",
-        "let __h0 = self.a.launch_with::<Head, (), _>(__plan, 0, __tail);",
-        "let __h3 = self.d.launch::<(After<1>, After<2>), W>(__plan, 3);",
-    ] {
-        assert!(code.contains(written), "`{written}` in:\n{code}");
-    }
+    assert_contains(
+        &code,
+        &[
+            // `a`, `b` and `c` share a thread, so `a` has no other thread to wake.
+            "let (__h2, __tail) = self.c.fuse::<S3::Wait, _>(__plan, 2, ());",
+            "let (__h1, __tail) = self.b.fuse::<S3::Wait, _>(__plan, 1, __tail);",
+            "let __h0 = self.a.launch_with::<Head, (), _>(__plan, 0, __tail);",
+            "let __h3 = self.d.launch::<(After<1>, After<2>), W>(__plan, 3);",
+        ],
+    );
     // Two first stages share a thread, so only one of them waits.
     let code = pretty("threads: 1; < (a, b) >");
-    assert!(code.contains("type First = S0::Wait;"), "{code}");
+    assert_contains(&code, &["type First = S0::Wait;"]);
 }
 
 #[test]
 fn placement_settings_become_method_calls() {
     let code = pretty("cores: auto; priority: 3; huge_pages: big(); stack_size: 1 << 20; < a >");
-    assert!(code.contains(".auto_cores().priority(3).huge_pages(big()).stack_size(1 << 20)"), "{code}");
+    assert_contains(&code, &[".auto_cores().priority(3).huge_pages(big()).stack_size(1 << 20)"]);
     assert!(pretty("cores: auto(); < a >").contains(".cores(auto())"));
 }
 
@@ -189,25 +208,27 @@ fn only_overlapping_reads_require_sync() {
 fn barriers_are_reduced_and_gates_are_the_last_stages() {
     // The arrow from `a` to `c` is redundant, as `a -> b -> c` implies it.
     let code = pretty("< a -> b -> c > < a -> c >");
-    assert!(code.contains("self.c.launch::<After<1>, W>(__plan, 2)"), "{code}");
-    assert!(code.contains("type Gates = __disruptor::After<2>;"), "{code}");
+    assert_contains(
+        &code,
+        &["self.c.launch::<After<1>, W>(__plan, 2)", "type Gates = __disruptor::After<2>;"],
+    );
     let code = pretty("< a -> (b, c) >");
-    assert!(code.contains("type Gates = (__disruptor::After<1>, __disruptor::After<2>);"), "{code}");
+    assert_contains(&code, &["type Gates = (__disruptor::After<1>, __disruptor::After<2>);"]);
 }
 
 #[test]
 fn waits_and_policies_need_no_path_in_any_expression() {
     let code = pretty("wait: Blocking; on_error: retry(Retry::times(3).then(Skip)); < a >");
-    for written in [
-        "<__disruptor::Blocking as __disruptor::Default>::default()",
-        "__disruptor::Retry::times(3).then(__disruptor::Skip)",
-    ] {
-        assert!(code.contains(written), "`{written}` in:\n{code}");
-    }
+    assert_contains(
+        &code,
+        &[
+            "<__disruptor::Blocking as __disruptor::Default>::default()",
+            "__disruptor::Retry::times(3).then(__disruptor::Skip)",
+        ],
+    );
     let code = pretty("wait: PhasedBackoff::before(Blocking::after(5)); on_error: |_| Decision::Skip; < a >");
-    for written in
-        ["__disruptor::PhasedBackoff::before(__disruptor::Blocking::after(5))", "|_| Decision::Skip"]
-    {
-        assert!(code.contains(written), "`{written}` in:\n{code}");
-    }
+    assert_contains(
+        &code,
+        &["__disruptor::PhasedBackoff::before(__disruptor::Blocking::after(5))", "|_| Decision::Skip"],
+    );
 }

@@ -1,7 +1,7 @@
 //! Turns the setting `clear` into a stage after all others.
 
-use disruptor_syntax::{Arg, Body, Report, StageClause};
-use disruptor_topology::{Access, Mode, Seq, Step, Target, Unit};
+use disruptor_syntax::{Body, Report, StageClause};
+use disruptor_topology::{Mode, Seq, Step, Unit};
 use proc_macro2::{Ident, TokenStream};
 
 /// Adds the stage `clear(&mut *) = …;` after all others. If there is exactly one last stage, and it is
@@ -17,12 +17,10 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
         body.unused_exprs.push(handler);
         return;
     }
-    let access = Access { target: Target::Event, mode: Mode::Write };
-    let all = Arg::Access { access, field: None, kind: None, place: name.span().into() };
     let bare = StageClause::new(name.clone());
     // The slot of a withheld event must be cleared too, so this stage also receives withheld events.
     body.stages.push(StageClause {
-        args: Some(vec![all]),
+        args: Some(vec![super::lists::whole(&bare, Mode::Write)]),
         handler: Some(handler),
         sees_withheld: true,
         ..bare
@@ -32,13 +30,12 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
     }
     let clear = Unit::Stage(name);
     let steps = match &last[..] {
-        [only @ Unit::Stage(name)] if !is_polled(body, name) => vec![Step::Fused(vec![only.clone(), clear])],
+        [only @ Unit::Stage(name)] if !body.clause(name).is_some_and(StageClause::is_polled) => {
+            vec![Step::Fused(vec![only.clone(), clear])]
+        }
         _ => {
-            let mut branches = vec![];
-            for unit in last {
-                branches.push(Seq { steps: vec![Step::Fused(vec![unit])] });
-            }
-            vec![Step::Group(branches), Step::Fused(vec![clear])]
+            let branches = last.into_iter().map(|unit| Seq { steps: vec![Step::Fused(vec![unit])] });
+            vec![Step::Group(branches.collect()), Step::Fused(vec![clear])]
         }
     };
     body.chains.push(Seq { steps });
@@ -50,19 +47,9 @@ pub(super) fn report_taken(name: &Ident, report: &mut Report) {
     report.error(name.span(), text, "give that stage another name");
 }
 
-/// Returns true if a poller drives this stage, so that no other stage can share its thread.
-fn is_polled(body: &Body, name: &Ident) -> bool {
-    body.stages.iter().any(|clause| clause.name == *name && clause.is_polled())
-}
-
 /// Returns true if a stage has this name.
 pub(super) fn is_taken(body: &Body, name: &Ident) -> bool {
-    let mut taken =
-        body.stages.iter().any(|clause| clause.name == *name) || body.unordered_stages.contains(name);
-    for chain in &body.chains {
-        taken |= chain.names().contains(&name);
-    }
-    taken
+    body.clause(name).is_some() || body.unordered_stages.contains(name) || super::chained(body).contains(name)
 }
 
 /// Returns the stages that no other stage follows.

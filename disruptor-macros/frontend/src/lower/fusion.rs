@@ -3,14 +3,13 @@
 use disruptor_syntax::{Body, Options, Report, Subject, WrittenOption};
 use disruptor_topology::Plan;
 
-use super::{Lowered, clauses};
+use super::Lowered;
 use crate::parse::not_fused;
 
 /// A fused stage never waits, because only the first stage of a thread polls for events. Any other stage that
 /// it depends on must therefore be upstream of the stage that it is fused to. Only the first stage on a
 /// thread can have thread options.
 pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) {
-    let clauses = clauses(body);
     let name = |id| lowered.graph.name(id);
     for (at, (first, second, place)) in lowered.fused.iter().enumerate() {
         let before = &lowered.fused[..at];
@@ -45,7 +44,7 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
             );
             report.error(*place, text, help);
         }
-        if let Some(clause) = clauses.get(second_name).filter(|clause| !clause.is_polled()) {
+        if let Some(clause) = body.clause_named(second_name).filter(|clause| !clause.is_polled()) {
             let head = name(lowered.first_on_thread(*first));
             for WrittenOption { name: option, place, .. } in of_a_thread(&clause.options) {
                 let text = format!(

@@ -1,6 +1,6 @@
 //! Checks `state`, `effect` and `-> field`, which mean the same in a pipeline and in a service.
 
-use disruptor_syntax::{Arg, Body, Report, StageClause, clauses};
+use disruptor_syntax::{Arg, Body, Report};
 use disruptor_topology::{Plan, StageId, Target};
 
 use super::Lowered;
@@ -28,18 +28,11 @@ pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
             let help = "let the closure take the state first, as in `|state, field| …`";
             report.error(factory.parameter_list().unwrap_or(factory.place()), text, help);
         }
-        if let Some(arrow) = clause.returns.filter(|_| takes_batch(clause)) {
+        if let Some(arrow) = clause.returns.filter(|_| clause.takes_batch()) {
             let text = format!("`{name}` takes a whole batch, so it can't return one event's field");
             report.error(arrow, text, "take `&mut [*]`, and write the field of each event");
         }
     }
-}
-
-fn takes_batch(clause: &StageClause) -> bool {
-    clause
-        .args()
-        .iter()
-        .any(|arg| matches!(arg, Arg::Access { access, .. } if access.target == Target::Batch))
 }
 
 /// Reports each stage that would run in a replay, although it comes after an effect, which doesn't. The
@@ -51,10 +44,10 @@ pub(super) fn check_after_effects(
     reported: &[StageId],
     report: &mut Report,
 ) {
-    let is_effect = |stage: StageId| clauses(body).is_effect(&lowered.stages[stage.index()]);
+    let is_effect = |stage: StageId| body.is_effect(&lowered.stages[stage.index()]);
     for stage in lowered.graph.stages().filter(|stage| !is_effect(*stage)) {
         let name = lowered.graph.name(stage);
-        let is_clear = clauses(body).get(name).is_some_and(|clause| clause.sees_withheld);
+        let is_clear = body.clause_named(name).is_some_and(|clause| clause.sees_withheld);
         let mut upstreams = plan.upstreams(stage).iter();
         let Some(effect) = upstreams.find(|id| is_effect(**id) && !reported.contains(id) && !is_clear) else {
             continue;

@@ -2,8 +2,10 @@
 //! total += price` only changes the closure's own copy of `total`. rustc warns about `total += *price`, but
 //! not when the right-hand side is a reference.
 
-use disruptor_syntax::{Body, Closure, Location, Report, StageClause, is_punct, normalize_spacing};
-use proc_macro2::{Ident, Spacing, TokenTree};
+use disruptor_syntax::{
+    Body, Closure, Location, Report, StageClause, is_joint, is_punct, normalize_spacing, to_stream,
+};
+use proc_macro2::{Ident, TokenTree};
 
 pub(super) fn check(body: &Body, report: &mut Report) {
     for clause in &body.stages {
@@ -38,7 +40,7 @@ fn lost_total(closure: &Closure, clause: &StageClause) -> Option<Ident> {
     let total = added_to(&closure.body, &references)?;
     // Count the variable's uses in the source text, not in the tokens, so that a use in a format string
     // (`"{total}"`) also counts.
-    let body: proc_macro2::TokenStream = closure.body.iter().cloned().collect();
+    let body = to_stream(&closure.body);
     let name = total.to_string();
     let is_static = !name.contains(char::is_lowercase);
     (!is_static && body.to_string().matches(&name).count() == 1).then_some(total)
@@ -55,15 +57,12 @@ fn added_to(body: &[TokenTree], references: &[Ident]) -> Option<Ident> {
                     return inside;
                 }
             }
-            (
-                TokenTree::Ident(total),
-                [TokenTree::Punct(operator), equals, TokenTree::Ident(added), after @ ..],
-            ) if begins
-                && operator.spacing() == Spacing::Joint
-                && "+-*/%^&|".contains(operator.as_char())
-                && is_punct(equals, '=')
-                && references.contains(added)
-                && after.first().is_none_or(|after| is_punct(after, ';')) =>
+            (TokenTree::Ident(total), [operator, equals, TokenTree::Ident(added), after @ ..])
+                if begins
+                    && is_joint(operator, "+-*/%^&|")
+                    && is_punct(equals, '=')
+                    && references.contains(added)
+                    && after.first().is_none_or(|after| is_punct(after, ';')) =>
             {
                 return Some(total.clone());
             }

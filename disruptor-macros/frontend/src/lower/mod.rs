@@ -20,10 +20,9 @@ mod writes;
 
 use disruptor_syntax::service::Service;
 use disruptor_syntax::{
-    Arg, Body, Clauses, ExpansionPlan, Location, PlannedStage, Race, Report, StageClause, clauses,
-    field_name, suggest,
+    Body, ExpansionPlan, Location, PlannedStage, Race, Report, StageClause, field_name, suggest,
 };
-use disruptor_topology::{Access, Code, Concern, Finding, Graph, Mode, StageId, Step, Target};
+use disruptor_topology::{Access, Code, Concern, Finding, Graph, Mode, Plan, StageId, Step, Target};
 use proc_macro2::{Ident, Span, TokenTree};
 
 pub(crate) use clear::clear;
@@ -34,6 +33,7 @@ pub(crate) use typos::correct_typos;
 use shard::Shards;
 
 /// The topology of a declaration, and where each part of it is written.
+#[derive(Default)]
 pub(crate) struct Lowered {
     graph: Graph,
     /// The name of each stage, by its id.
@@ -52,13 +52,9 @@ pub(crate) struct Lowered {
 /// Builds the topology as it is declared, without checking it.
 pub(crate) fn lower(body: &Body) -> Lowered {
     let mut lowered = Lowered {
-        graph: Graph::new(),
-        stages: vec![],
-        edges: vec![],
-        accesses: vec![],
-        fused: vec![],
         input: body.settings.input.clone().unwrap_or_default(),
         shards: Shards::of(body),
+        ..Lowered::default()
     };
     for chain in &body.chains {
         for name in chain.names() {
@@ -94,10 +90,9 @@ pub(crate) fn lower(body: &Body) -> Lowered {
     {
         lowered.graph.set_input(input);
     }
-    let clauses = clauses(body);
     // For a stage that is in no chain, report only that error, and skip errors about its accesses.
     for id in lowered.graph.stages().take(placed) {
-        lowered.accesses(id, clauses.get(&lowered.stages[id.index()].to_string()));
+        lowered.accesses(id, body.clause(&lowered.stages[id.index()]));
     }
     lowered
 }
@@ -131,7 +126,7 @@ pub(crate) fn check(
         Err(findings) => {
             let mut reported = vec![];
             for finding in &findings {
-                if !lowered.follows(finding, clauses(body), &mut reported) {
+                if !lowered.follows(finding, body, &mut reported) {
                     lowered.report(finding, service.is_some(), report);
                 }
             }
@@ -145,15 +140,16 @@ pub(crate) fn check(
     fusion::check(body, lowered, &plan, report);
     named::check(body, lowered, &plan, report);
     let threads = threads::of(body, lowered, &plan, report);
-    report.is_empty().then(|| lowered.expansion_plan(&plan, &threads, clauses(body)))
+    report.is_empty().then(|| lowered.expansion_plan(&plan, &threads, body))
 }
 
 fn indices(stages: &[StageId]) -> Vec<usize> {
-    let mut indices = vec![];
-    for stage in stages {
-        indices.push(stage.index());
-    }
-    indices
+    stages.iter().map(|stage| stage.index()).collect()
+}
+
+/// Returns the names in all chains, in source order.
+fn chained(body: &Body) -> Vec<Ident> {
+    body.chains.iter().flat_map(|chain| chain.names()).cloned().collect()
 }
 
 /// If several stages share the event or a field, keeps the "shared" flag only on the first of these stages.
@@ -188,53 +184,36 @@ impl Lowered {
             self.graph.add_access(id, access);
             self.accesses.push(place.into());
         }
-        let Some(args) = clause.and_then(|clause| clause.args.as_ref()) else {
+        let Some(clause) = clause.filter(|clause| clause.args.is_some()) else {
             self.graph.add_access(id, Access { target: Target::Event, mode: Mode::Read });
             self.accesses.push(self.stages[id.index()].span().into());
             return;
         };
-        for arg in args {
-            if let Arg::Access { access, place, .. } = arg {
-                self.graph.add_access(id, access.clone());
-                self.accesses.push(*place);
-            }
+        for (access, place) in clause.accesses() {
+            self.graph.add_access(id, access.clone());
+            self.accesses.push(place);
         }
     }
 
     /// Plans all stages. `threads` has the stages of each thread in order.
-    fn expansion_plan(
-        &self,
-        plan: &disruptor_topology::Plan,
-        threads: &[Vec<StageId>],
-        clauses: Clauses<'_>,
-    ) -> ExpansionPlan {
-        let mut stages = vec![];
-        for id in self.graph.stages() {
-            stages.push(self.planned(id, plan, threads, clauses));
-        }
+    fn expansion_plan(&self, plan: &Plan, threads: &[Vec<StageId>], body: &Body) -> ExpansionPlan {
+        let mut stages: Vec<_> =
+            self.graph.stages().map(|id| self.planned(id, plan, threads, body)).collect();
         ask_once(&mut stages);
         let (gates, first) = (indices(plan.gates()), indices(plan.first_stages()));
         ExpansionPlan { is_valid: true, stages, gates, first }
     }
 
-    fn planned(
-        &self,
-        id: StageId,
-        plan: &disruptor_topology::Plan,
-        threads: &[Vec<StageId>],
-        clauses: Clauses<'_>,
-    ) -> PlannedStage {
+    fn planned(&self, id: StageId, plan: &Plan, threads: &[Vec<StageId>], body: &Body) -> PlannedStage {
         let name = &self.stages[id.index()];
         let workers = self.shards.workers(name);
-        let clause = clauses.get(&name.to_string());
+        let clause = body.clause(name);
         // `Worker::All` and an inconsistent `Hash` give several workers the same event, so what they read
         // must be `Sync`. With a key function, the expansion requires that of the whole event.
         let meets_itself = workers.is_some() && clause.is_some_and(StageClause::shares_events);
         // The expansion checks only listed fields. Of a key's field, the workers read only the key.
-        let is_listed = |target: &Target| {
-            let args = clause.map_or(&[][..], StageClause::args);
-            args.iter().any(|arg| matches!(arg, Arg::Access { access, .. } if access.target == *target))
-        };
+        let is_listed =
+            |target| clause.is_some_and(|clause| clause.args().iter().any(|arg| arg.takes(target)));
         let (mut reads_whole, mut shared_fields) = (false, vec![]);
         for (_, access) in self.graph.accesses(id) {
             match &access.target {
@@ -247,23 +226,13 @@ impl Lowered {
                 Target::Event | Target::Batch => reads_whole |= access.mode == Mode::Read,
             }
         }
-        let (mut previous_on_thread, mut next_on_thread) = (None, None);
-        for thread in threads {
-            for pair in thread.windows(2) {
-                if pair[1] == id {
-                    previous_on_thread = Some(pair[0].index());
-                }
-                if pair[0] == id {
-                    next_on_thread = Some(pair[1].index());
-                }
-            }
-        }
+        let pairs = || threads.iter().flat_map(|thread| thread.windows(2));
         PlannedStage {
             name: name.clone(),
             upstreams: indices(plan.upstreams(id)),
             followers: indices(plan.followers(id)),
-            previous_on_thread,
-            next_on_thread,
+            previous_on_thread: pairs().rfind(|pair| pair[1] == id).map(|pair| pair[0].index()),
+            next_on_thread: pairs().rfind(|pair| pair[0] == id).map(|pair| pair[1].index()),
             workers: workers.cloned(),
             polled: clause.and_then(|clause| clause.options.poll),
             event_shared: plan.event_shared(id) || meets_itself && reads_whole,
@@ -273,12 +242,7 @@ impl Lowered {
     }
 
     /// Returns why a stage without a list may not change the event, unless nothing runs beside it.
-    fn race(
-        &self,
-        id: StageId,
-        plan: &disruptor_topology::Plan,
-        clause: Option<&StageClause>,
-    ) -> Option<Race> {
+    fn race(&self, id: StageId, plan: &Plan, clause: Option<&StageClause>) -> Option<Race> {
         if clause.is_some_and(|clause| clause.args.is_some() || clause.is_polled()) {
             return None;
         }
@@ -320,16 +284,16 @@ impl Lowered {
     /// There are two cases. One is a stage that is in no chain and whose clause is already invalid. The other
     /// is any conflict after the first for a stage without a clause, because its name may just be half typed.
     /// `reported` lists the stages that already have a reported conflict.
-    fn follows(&self, finding: &Finding, clauses: Clauses<'_>, reported: &mut Vec<StageId>) -> bool {
+    fn follows(&self, finding: &Finding, body: &Body, reported: &mut Vec<StageId>) -> bool {
         for concern in &finding.concerns {
             match concern {
                 Concern::Stage(id) if finding.code == Code::Unreachable => {
-                    return clauses.get(self.graph.name(*id)).is_some_and(|clause| clause.has_error);
+                    return body.clause_named(self.graph.name(*id)).is_some_and(|clause| clause.has_error);
                 }
                 Concern::Access(access) if finding.code == Code::Conflict => {
                     let has_it = |stage: &StageId| self.graph.accesses(*stage).any(|(id, _)| id == *access);
                     let Some(stage) = self.graph.stages().find(has_it) else { continue };
-                    if clauses.get(self.graph.name(stage)).is_some() {
+                    if body.clause_named(self.graph.name(stage)).is_some() {
                         continue;
                     }
                     if reported.contains(&stage) {
@@ -378,12 +342,8 @@ impl Lowered {
             }
         }
         let (field, listed) = (field?, field_names(&self.input));
-        let mut strangers = vec![];
-        for name in &listed {
-            if !accessed.contains(&name) {
-                strangers.push(name.as_str());
-            }
-        }
+        let strangers: Vec<_> =
+            listed.iter().filter(|name| !accessed.contains(name)).map(String::as_str).collect();
         let guess = suggest::closest(field, &strangers)?;
         let at = listed.iter().position(|name| name == guess)?;
         let help = format!("did you mean `{field}` instead of `{guess}` in `input`?");
@@ -408,9 +368,5 @@ impl Lowered {
 }
 
 fn field_names(fields: &[TokenTree]) -> Vec<String> {
-    let mut names = vec![];
-    for field in fields {
-        names.push(field_name(field));
-    }
-    names
+    fields.iter().map(field_name).collect()
 }

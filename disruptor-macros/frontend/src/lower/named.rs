@@ -4,13 +4,14 @@
 use disruptor_syntax::{Arg, Body, Expr, Report, StageClause};
 use disruptor_topology::{Plan, StageId};
 
-use super::{Clauses, Lowered, clauses};
+use super::Lowered;
 
 pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) {
-    if body.named.is_none() {
-        return;
+    let Some(named) = &body.named else { return };
+    if body.settings.event.is_none() {
+        let text = format!("the named pipeline `{}` must declare its event type", named.name);
+        report.error(named.name.span(), text, "add `event: YourType;`");
     }
-    event(body, report);
     for clause in &body.stages {
         if clause.handler.is_none() && clause.options.state.is_none() && !clause.has_error {
             fields(clause, report);
@@ -18,28 +19,20 @@ pub(super) fn check(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Re
     }
     typed("wait", body.settings.wait.as_ref(), report);
     typed("producer_wait", body.settings.producer_wait.as_ref(), report);
-    for id in waking(lowered, plan, clauses(body)) {
+    for id in waking(lowered, plan, body) {
         typed(
             "wait",
-            clauses(body).get(lowered.graph.name(id)).and_then(|clause| clause.options.wait.as_ref()),
+            body.clause_named(lowered.graph.name(id)).and_then(|clause| clause.options.wait.as_ref()),
             report,
         );
-    }
-}
-
-/// Checks that a named pipeline declares its event type.
-fn event(body: &Body, report: &mut Report) {
-    if let (Some(named), None) = (&body.named, &body.settings.event) {
-        let text = format!("the named pipeline `{}` must declare its event type", named.name);
-        report.error(named.name.span(), text, "add `event: YourType;`");
     }
 }
 
 /// Returns the stages whose wait strategies are part of the producer's or a poller's type. These are the
 /// polled stages, and the stages that wait on the producer, either from the start or after a poller is
 /// dropped.
-fn waking(lowered: &Lowered, plan: &Plan, clauses: Clauses<'_>) -> Vec<StageId> {
-    let clause = |id: StageId| clauses.get(lowered.graph.name(id));
+fn waking(lowered: &Lowered, plan: &Plan, body: &Body) -> Vec<StageId> {
+    let clause = |id: StageId| body.clause_named(lowered.graph.name(id));
     let (mut found, mut open) = (vec![], plan.first_stages().to_vec());
     while let Some(id) = open.pop() {
         if !found.contains(&id) {
@@ -60,7 +53,7 @@ fn waking(lowered: &Lowered, plan: &Plan, clauses: Clauses<'_>) -> Vec<StageId> 
 /// Checks that each field in a stage's argument list has a type. This is required if the handler isn't in the
 /// declaration, because the types can't be inferred then.
 pub(super) fn fields(clause: &StageClause, report: &mut Report) {
-    for arg in clause.args().iter() {
+    for arg in clause.args() {
         if let Arg::Access { access, field: Some(field), kind: None, place } = arg {
             let is_returned = clause.returned().is_some_and(|returned| std::ptr::eq(returned, arg));
             let access = if is_returned { format!("-> {field}") } else { access.to_string() };

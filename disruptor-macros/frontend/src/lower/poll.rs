@@ -42,16 +42,11 @@ pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
 /// A poller reads the whole event or one field.
 fn list(clause: &StageClause, report: &mut Report) {
     let (name, Some(args)) = (&clause.name, &clause.args) else { return };
-    for arg in args {
-        if let Arg::Access { access, place, .. } = arg
-            && access.mode == Mode::Write
-        {
-            let to_read = Access { mode: Mode::Read, ..access.clone() };
-            let text =
-                format!("a polled stage can't write, but the argument list of `{name}` has `{access}`");
-            report.error(*place, text, format!("list it as `{to_read}`"));
-            return;
-        }
+    if let Some((access, place)) = clause.accesses().find(|(access, _)| access.writes()) {
+        let to_read = Access { mode: Mode::Read, ..access.clone() };
+        let text = format!("a polled stage can't write, but the argument list of `{name}` has `{access}`");
+        report.error(place, text, format!("list it as `{to_read}`"));
+        return;
     }
     let fits = matches!(&args[..], [Arg::Access { access, .. }] if !matches!(access.target, Target::Batch));
     if !fits {

@@ -1,9 +1,9 @@
 //! Checks shards, `[work; 4]`: the number of workers, and the key that assigns events to them.
 
 use disruptor_syntax::{
-    Arg, Body, Expr, KeyField, Location, Report, ShardKey, StageClause, Workers, with_whole_fragments,
+    Body, Expr, KeyField, Location, Report, ShardKey, StageClause, Workers, with_whole_fragments,
 };
-use disruptor_topology::{Access, Mode, Step, Target, Unit};
+use disruptor_topology::{Access, Step, Target, Unit};
 use proc_macro2::{Ident, Span, TokenStream};
 
 /// The workers of each shard, by the name of its stage.
@@ -57,17 +57,14 @@ pub(super) fn accesses(shards: &Shards, clause: &StageClause) -> Vec<(Access, Sp
     // If the workers write the key, `check` reports that. Omit the access here, so that the topology doesn't
     // report the same conflict again.
     let is_valid = shards.workers(&clause.name).is_some() && clash(clause).is_none();
-    let mut accesses = vec![];
     match clause.options.shard.as_ref().filter(|_| is_valid) {
-        Some(ShardKey::Event(key)) => accesses.push((Access::read(Target::Event), key.span)),
-        Some(ShardKey::Fields(fields)) => {
-            for key in fields {
-                accesses.push((Access::read(Target::Field(key.name.clone())), key.field.span()));
-            }
-        }
-        None => {}
+        Some(ShardKey::Event(key)) => vec![(Access::read(Target::Event), key.span)],
+        Some(ShardKey::Fields(fields)) => fields
+            .iter()
+            .map(|key| (Access::read(Target::Field(key.name.clone())), key.field.span()))
+            .collect(),
+        None => vec![],
     }
-    accesses
 }
 
 /// Checks all shards, and that no other stage has a key.
@@ -109,14 +106,12 @@ pub(super) fn check(body: &Body, shards: &Shards, report: &mut Report) {
 /// Finds features that a shard doesn't support. Returns the location, message and help of each error.
 fn faults(clause: &StageClause, workers: &Workers) -> Vec<(Location, String, String)> {
     let (name, mut faults) = (&clause.name, vec![]);
-    for arg in clause.args().iter() {
-        if let Arg::Access { access, place, .. } = arg
-            && access.target == Target::Batch
-        {
+    for (access, place) in clause.accesses() {
+        if access.target == Target::Batch {
             let text = format!(
                 "the workers of `{name}` can't take a whole batch: each handles only some of its events"
             );
-            faults.push((*place, text, "take single events, `&*` or `&mut *`, or their fields".to_owned()));
+            faults.push((place, text, "take single events, `&*` or `&mut *`, or their fields".to_owned()));
         }
     }
     if let Some((place, text, help)) = clash(clause) {
@@ -137,10 +132,7 @@ fn faults(clause: &StageClause, workers: &Workers) -> Vec<(Location, String, Str
 fn clash(clause: &StageClause) -> Option<(Span, String, String)> {
     let (name, key) = (&clause.name, clause.options.shard.as_ref()?);
     let written = |is: &dyn Fn(&Access) -> bool| {
-        clause.args().iter().find_map(|arg| match arg {
-            Arg::Access { access, .. } if access.mode == Mode::Write && is(access) => Some(access.clone()),
-            _ => None,
-        })
+        clause.accesses().map(|(access, _)| access).find(|access| access.writes() && is(access))
     };
     match key {
         ShardKey::Event(key) => written(&|_| true).map(|access| {

@@ -4,8 +4,8 @@
 use disruptor_syntax::{Body, Expr, Options, Report};
 use disruptor_topology::{Fusing, Plan, StageId, fuse};
 
+use super::Lowered;
 use super::fusion::of_a_thread;
-use super::{Lowered, clauses};
 
 /// Returns the stages of each thread in order.
 pub(super) fn of(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Report) -> Vec<Vec<StageId>> {
@@ -15,10 +15,10 @@ pub(super) fn of(body: &Body, lowered: &Lowered, plan: &Plan, report: &mut Repor
     for (first, second, _) in &lowered.fused {
         fusing.pairs.push((*first, *second));
     }
-    let (clauses, mut polled) = (clauses(body), 0);
+    let mut polled = 0;
     for name in lowered.names() {
         let workers = lowered.shards.workers(name);
-        let options = clauses.get(&name.to_string()).map(|clause| &clause.options);
+        let options = body.clause(name).map(|clause| &clause.options);
         // If a shard's worker count isn't a literal, an error is reported below. No other stage can share the
         // thread of a polled stage, so a polled stage is treated as a shard with one worker. Its thread
         // belongs to the user, and doesn't count towards the `threads` limit.

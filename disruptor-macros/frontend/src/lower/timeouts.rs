@@ -4,7 +4,7 @@ use disruptor_syntax::settings::WAITS;
 use disruptor_syntax::{Body, Report};
 use proc_macro2::{TokenStream, TokenTree};
 
-use super::{Lowered, clauses};
+use super::Lowered;
 
 /// `timeout` is called only by wait strategies that have a timeout. A thread uses the wait strategy of its
 /// first stage.
@@ -14,7 +14,7 @@ pub(super) fn check(body: &Body, lowered: &Lowered, report: &mut Report) {
         let Some(timeout) = clause.options.timeout.as_ref().filter(|_| !clause.is_polled()) else { continue };
         let Some(stage) = lowered.graph.stage_named(&clause.name.to_string()) else { continue };
         let first = lowered.graph.name(lowered.first_on_thread(stage));
-        let own = clauses(body).get(first).and_then(|clause| clause.options.wait.as_ref());
+        let own = body.clause_named(first).and_then(|clause| clause.options.wait.as_ref());
         let wait = own.or(body.settings.wait.as_ref());
         if wait.is_none_or(|wait| never_times_out(wait.value().tokens)) {
             let waits = wait.map_or("PhasedBackoff".to_owned(), |wait| wait.value().tokens.to_string());

@@ -10,16 +10,11 @@ use disruptor_syntax::settings::{self, SETTINGS};
 /// clause, this reports one error and renames the clause. The name in the chain could be a real function, but
 /// the clause is an error in any case, because no chain uses it.
 pub(crate) fn correct_typos(body: &mut Body, service: &mut Service, report: &mut Report) {
-    let mut placed: Vec<Ident> = vec![];
-    for chain in &body.chains {
-        for name in chain.names() {
-            placed.push(name.clone());
-        }
-    }
+    let mut placed = super::chained(body);
     placed.extend_from_slice(&body.unordered_stages);
     let mut free: Vec<&Ident> = vec![];
     for name in &placed {
-        if !body.stages.iter().any(|clause| clause.name == *name) && !free.contains(&name) {
+        if body.clause(name).is_none() && !free.contains(&name) {
             free.push(name);
         }
     }
@@ -48,10 +43,7 @@ pub(crate) fn correct_typos(body: &mut Body, service: &mut Service, report: &mut
 
 /// Returns the position of the closest name, or of a name that is a prefix of the written name.
 fn closest(written: &str, names: &[&Ident]) -> Option<usize> {
-    let mut texts = vec![];
-    for name in names {
-        texts.push(name.to_string());
-    }
+    let texts: Vec<_> = names.iter().map(ToString::to_string).collect();
     let texts: Vec<_> = texts.iter().map(String::as_str).collect();
     let half_typed = || texts.iter().copied().find(|text| written.starts_with(text));
     let closest = suggest::closest(written, &texts).or_else(half_typed)?;
@@ -70,7 +62,7 @@ fn as_settings(body: &mut Body, service: &mut Service, placed: &[Ident], report:
         let name = &clause.name;
         let help = format!("write `{name}: {};`", value.tokens);
         report.error(name.span(), format!("the setting `{name}` needs a `:` before its value"), help);
-        let value: Vec<_> = value.tokens.into_iter().collect();
+        let value = Vec::from_iter(value.tokens);
         crate::parse::setting(name, &value, &[], body, service, report);
     }
 }

@@ -3,11 +3,11 @@
 
 use disruptor_syntax::service::{Parameter, Service};
 use disruptor_syntax::{
-    Arg, Body, Closure, Location, Report, StageClause, field_name, is_mut_reference, is_punct,
+    Arg, Body, Closure, Location, Report, StageClause, field_name, is_joint, is_mut_reference, is_punct,
     normalize_spacing,
 };
 use disruptor_topology::{Access, Mode};
-use proc_macro2::{Ident, Spacing, TokenTree};
+use proc_macro2::{Ident, TokenTree};
 
 /// Checks the parameters of closures that are `&` references.
 pub(super) fn check(body: &mut Body, service: &Service, report: &mut Report) {
@@ -85,17 +85,11 @@ fn tell(clause: &StageClause, at: usize, place: Location, report: &mut Report) {
 
 /// Returns true if the closure's body may shadow the name.
 fn is_bound_again(body: &[TokenTree], name: &Ident) -> bool {
-    for (at, token) in body.iter().enumerate() {
-        let bound = match token {
-            TokenTree::Group(group) => is_bound_again(&group.stream().into_iter().collect::<Vec<_>>(), name),
-            TokenTree::Ident(word) => word == name && at > 0 && binds(&body[at - 1]),
-            _ => false,
-        };
-        if bound {
-            return true;
-        }
-    }
-    false
+    body.iter().enumerate().any(|(at, token)| match token {
+        TokenTree::Group(group) => is_bound_again(&Vec::from_iter(group.stream()), name),
+        TokenTree::Ident(word) => word == name && at > 0 && binds(&body[at - 1]),
+        _ => false,
+    })
 }
 
 /// Returns true if a name that follows this token may be a new variable, as after `let` or `|`.
@@ -141,15 +135,10 @@ fn written(body: &[TokenTree], name: &Ident) -> Option<Location> {
 
 /// Returns true at `=`, `+=` and the other assignment operators.
 fn assigns(rest: &[TokenTree]) -> bool {
-    let is = |token: &TokenTree, signs: &str, spacing| match token {
-        TokenTree::Punct(punct) => signs.contains(punct.as_char()) && punct.spacing() == spacing,
-        _ => false,
-    };
-    let lone = |token| is(token, "=", Spacing::Alone);
-    let operator = |token| is(token, "+-*/%^&|", Spacing::Joint);
+    let lone = |token| is_punct(token, '=') && !is_joint(token, "=");
     match rest {
         [first, ..] if lone(first) => true,
-        [first, second, ..] => operator(first) && lone(second),
+        [first, second, ..] => is_joint(first, "+-*/%^&|") && lone(second),
         _ => false,
     }
 }

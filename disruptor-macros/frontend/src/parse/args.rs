@@ -2,12 +2,11 @@
 
 use disruptor_syntax::service::{Channel, ServiceStage};
 use disruptor_syntax::{
-    Arg, Expr, Location, Report, field_name, integer, is_punct, normalize_spacing, suggest,
+    Arg, Expr, Location, Report, angle_step, field_name, integer, is_colon, is_group, is_punct,
+    normalize_spacing, split_list, suggest, to_stream,
 };
 use disruptor_topology::{Access, Mode, Target};
-use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
-
-use super::punctuation::is_path;
+use proc_macro2::{Delimiter, Group, Ident, Literal, Span, TokenTree};
 
 const HELP: &str = "an argument is `&field`, `&mut field`, `&*` or `&mut *` (the whole event), \
                     `&[*]` or `&mut [*]` (the batch), `sequence`, `end_of_batch` or `replayed`";
@@ -15,11 +14,9 @@ const HELP: &str = "an argument is `&field`, `&mut field`, `&*` or `&mut *` (the
 /// Reads the list in parentheses. Returns `None` if it has an error.
 pub(super) fn parse(list: &Group, stage: &mut ServiceStage, report: &mut Report) -> Option<Vec<Arg>> {
     let tokens = normalize_spacing(list.stream());
-    let mut written = split(&tokens);
+    let mut written = split_list(&tokens);
     // The list may end with a comma.
-    if written.last().is_some_and(|last| last.is_empty()) {
-        written.pop();
-    }
+    written.pop_if(|last| last.is_empty());
     let (mut args, mut whole) = (vec![], true);
     for written in written {
         let Some(place) = Location::of(written) else {
@@ -76,7 +73,7 @@ pub(super) fn returned(written: &[TokenTree], arrow: Span, report: &mut Report) 
     let is_field = match written {
         [TokenTree::Ident(name)] => !name.to_string().starts_with(char::is_uppercase),
         [TokenTree::Literal(_)] => true,
-        [TokenTree::Ident(_) | TokenTree::Literal(_), colon, ..] => is_punct(colon, ':') && !is_path(colon),
+        [TokenTree::Ident(_) | TokenTree::Literal(_), colon, ..] => is_colon(colon),
         _ => false,
     };
     if !is_field {
@@ -114,23 +111,6 @@ fn once(args: &[Arg], report: &mut Report) -> bool {
         read.push(written);
     }
     true
-}
-
-/// Splits at the commas outside of angle brackets.
-pub(super) fn split(tokens: &[TokenTree]) -> Vec<&[TokenTree]> {
-    let mut depth = 0_i32;
-    let mut dash = false;
-    let (mut parts, mut start) = (vec![], 0);
-    for (at, token) in tokens.iter().enumerate() {
-        depth += i32::from(is_punct(token, '<')) - i32::from(is_punct(token, '>') && !dash);
-        dash = is_punct(token, '-');
-        if depth <= 0 && is_punct(token, ',') {
-            parts.push(&tokens[start..at]);
-            start = at + 1;
-        }
-    }
-    parts.push(&tokens[start..]);
-    parts
 }
 
 fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Arg> {
@@ -174,14 +154,26 @@ fn arg(written: &[TokenTree], place: Location, report: &mut Report) -> Option<Ar
 /// Returns true if the angle brackets are balanced, so that the tokens are just one type.
 fn is_whole(kind: &[TokenTree]) -> bool {
     let mut depth = 0_i32;
-    for (at, token) in kind.iter().enumerate() {
-        let arrow = at > 0 && is_punct(&kind[at - 1], '-');
-        depth += i32::from(is_punct(token, '<')) - i32::from(is_punct(token, '>') && !arrow);
+    for at in 0..kind.len() {
+        depth += angle_step(kind, at);
         if depth < 0 {
             return false;
         }
     }
     depth == 0
+}
+
+/// Returns the name of a tuple's field. It normalizes an index such as `0x1`, so that a shard's key and the
+/// argument list use the same name for the field.
+pub(super) fn field_number(literal: &Literal, help: &str, report: &mut Report) -> Option<String> {
+    match integer(&literal.to_string()) {
+        Some((number, "")) => return Some(number.to_string()),
+        Some((number, _)) => {
+            report.error(literal.span(), "a field's number can't have a suffix", format!("write `{number}`"))
+        }
+        None => report.error(literal.span(), format!("expected a field, found `{literal}`"), help),
+    }
+    None
 }
 
 /// Reads what follows `&` or `&mut`.
@@ -205,21 +197,9 @@ fn access(taken: &[TokenTree], mode: Mode, place: Location, report: &mut Report)
         }
         // `r#x` and `x` are the same field.
         [field @ TokenTree::Ident(_), rest @ ..] => (Target::Field(field_name(field)), Some(field), rest),
-        [field @ TokenTree::Literal(literal), rest @ ..] => match integer(&literal.to_string()) {
-            Some((number, "")) => (Target::Field(number.to_string()), Some(field), rest),
-            Some((number, _)) => {
-                report.error(
-                    literal.span(),
-                    "a field's number can't have a suffix",
-                    format!("write `{number}`"),
-                );
-                return None;
-            }
-            None => {
-                report.error(literal.span(), format!("expected a field, found `{literal}`"), HELP);
-                return None;
-            }
-        },
+        [field @ TokenTree::Literal(literal), rest @ ..] => {
+            (Target::Field(field_number(literal, HELP, report)?), Some(field), rest)
+        }
         [other, ..] if is_punct(other, '&') => {
             let field = taken.last().filter(|last| matches!(last, TokenTree::Ident(_)));
             let help = format!("write `&{}`", field.map_or("field".to_owned(), ToString::to_string));
@@ -251,7 +231,7 @@ fn access(taken: &[TokenTree], mode: Mode, place: Location, report: &mut Report)
                 );
                 return None;
             }
-            let kind: TokenStream = kind.iter().cloned().collect();
+            let kind = to_stream(kind);
             Some(Arg::Access {
                 access: Access { target, mode },
                 field: field.cloned(),
@@ -259,7 +239,7 @@ fn access(taken: &[TokenTree], mode: Mode, place: Location, report: &mut Report)
                 place,
             })
         }
-        [next, ..] if is_punct(next, '.') || is_index(next) => {
+        [next, ..] if is_punct(next, '.') || is_group(next, Delimiter::Bracket) => {
             let whole = match field {
                 Some(field) => format!("{}{field}", if mode == Mode::Read { "&" } else { "&mut " }),
                 None => Access { target, mode }.to_string(),
@@ -276,10 +256,6 @@ fn access(taken: &[TokenTree], mode: Mode, place: Location, report: &mut Report)
     }
 }
 
-fn is_index(token: &TokenTree) -> bool {
-    matches!(token, TokenTree::Group(index) if index.delimiter() == Delimiter::Bracket)
-}
-
 fn next_argument(next: &TokenTree, report: &mut Report) -> Option<Arg> {
     report.error(next.span(), format!("expected `,` before `{next}`"), "separate arguments with `,`");
     None
@@ -288,10 +264,10 @@ fn next_argument(next: &TokenTree, report: &mut Report) -> Option<Arg> {
 /// If the argument list takes the whole batch (`&[*]`), reports any other access to the event in the same
 /// list.
 fn alone(args: &[Arg], report: &mut Report) -> bool {
-    let is_batch = |arg: &Arg| matches!(arg, Arg::Access { access, .. } if access.target == Target::Batch);
+    let is_batch = |arg: &Arg| arg.takes(&Target::Batch);
     let Some(batch) = args.iter().position(is_batch) else { return true };
     let is_single = |arg: &&Arg| matches!(arg, Arg::Access { .. }) && !is_batch(arg);
-    let again = args[batch + 1..].iter().position(is_batch).map(|at| &args[batch + 1 + at]);
+    let again = args[batch + 1..].iter().find(|arg| is_batch(arg));
     let extra = again.or_else(|| args.iter().find(is_single));
     let Some(Arg::Access { place, access, .. }) = extra else { return true };
     let text = format!("a stage that takes the whole batch can't also take `{access}`");

@@ -1,6 +1,6 @@
 //! Reads attributes, and the conditions in `#[cfg]` and `#[cfg_attr]`.
 
-use disruptor_syntax::{Location, is_punct};
+use disruptor_syntax::{Location, is_punct, to_stream};
 use proc_macro2::{Delimiter, Group, TokenStream, TokenTree};
 
 /// An attribute or a doc comment.
@@ -41,14 +41,8 @@ impl Attribute {
 
     /// Returns what is between the brackets.
     pub(super) fn contents(&self) -> Vec<TokenTree> {
-        let mut tokens: Vec<_> = self.brackets.stream().into_iter().collect();
         // Another macro forwards `$meta` as an invisible group.
-        while let [TokenTree::Group(meta)] = &tokens[..]
-            && meta.delimiter() == Delimiter::None
-        {
-            tokens = meta.stream().into_iter().collect();
-        }
-        tokens
+        super::punctuation::without_group(self.brackets.stream().into_iter().collect())
     }
 
     /// Returns an attribute at the same location, with other contents.
@@ -97,16 +91,14 @@ impl Condition {
         if *name == "cfg" {
             return Some(Self { predicate: list.stream(), adds: None });
         }
-        let list: Vec<_> = list.stream().into_iter().collect();
+        let list = Vec::from_iter(list.stream());
         let parts: Vec<_> = list.split(|token| is_punct(token, ',')).collect();
         let [predicate, rest @ ..] = &parts[..] else { return None };
         if rest.is_empty() {
             return None;
         }
-        let mut added = vec![];
-        for contents in rest.iter().filter(|contents| !contents.is_empty()) {
-            added.push(attribute.with_contents(contents.iter().cloned().collect()));
-        }
-        Some(Self { predicate: predicate.iter().cloned().collect(), adds: Some(added) })
+        let added = rest.iter().filter(|contents| !contents.is_empty());
+        let added = added.map(|contents| attribute.with_contents(to_stream(contents))).collect();
+        Some(Self { predicate: to_stream(predicate), adds: Some(added) })
     }
 }

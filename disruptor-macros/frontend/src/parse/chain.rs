@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use disruptor_syntax::{Location, Report, is_punct, position};
+use disruptor_syntax::{Location, Report, find_punct, is_punct, to_stream};
 use disruptor_topology::{
     Code, Concern, Finding, Seq, Spanned, Step, Unit,
     parse::{is_reserved, recover},
@@ -30,7 +30,6 @@ pub(super) fn parse(
     }
     let (chains, findings) = recover(&text.written);
     text.report(&findings, report);
-    let mut names = vec![];
     if let Some(chain) = chains.first()
         && findings.iter().all(|finding| text.means_an_arrow(finding))
     {
@@ -38,19 +37,10 @@ pub(super) fn parse(
         if !fused_shard(&chain, report) {
             return Ok(chain);
         }
-        for name in chain.names() {
-            names.push(name.clone());
-        }
-        return Err(names);
+        return Err(chain.names().into_iter().cloned().collect());
     }
-    for chain in &chains {
-        for written in chain.names() {
-            if let Some(name) = name(text.piece_at(&written.range)) {
-                names.push(name);
-            }
-        }
-    }
-    Err(names)
+    let names = chains.iter().flat_map(|chain| chain.names());
+    Err(names.filter_map(|written| name(text.piece_at(&written.range))).collect())
 }
 
 /// Reports arrows outside of a chain, and returns the stages that they connect.
@@ -59,13 +49,7 @@ pub(super) fn outside(tokens: &[TokenTree], report: &mut Report) -> Vec<Ident> {
     text.tokens(tokens);
     let (_, findings) = recover(&text.written);
     text.report(&findings, report);
-    let mut names = vec![];
-    for piece in &text.pieces {
-        if let Some(name) = name(&piece.tokens) {
-            names.push(name);
-        }
-    }
-    names
+    text.pieces.iter().filter_map(|piece| name(&piece.tokens)).collect()
 }
 
 /// Returns the stages that a chain names, whatever its errors.
@@ -79,10 +63,7 @@ pub(super) fn is_outside(clause: &[TokenTree]) -> bool {
     // In `name(…) -> handler`, the user probably wrote an arrow instead of `=`. Treat that as a stage clause,
     // not as a chain.
     let listed = matches!(clause, [TokenTree::Ident(_), TokenTree::Group(_), ..]);
-    match clause.windows(2).position(arrow).filter(|_| !listed) {
-        Some(at) => position(&clause[..at], &ends_first).is_none(),
-        None => false,
-    }
+    !listed && clause.windows(2).position(arrow).is_some_and(|at| !clause[..at].iter().any(ends_first))
 }
 
 /// Returns true at `=`, `:` or `{`.
@@ -150,7 +131,7 @@ impl Text {
     }
 
     fn group(&mut self, group: &Group) {
-        let inside: Vec<_> = group.stream().into_iter().collect();
+        let inside = Vec::from_iter(group.stream());
         let (open, close) = match group.delimiter() {
             Delimiter::Parenthesis => ("(", ")"),
             Delimiter::Bracket => ("[", "]"),
@@ -174,7 +155,7 @@ impl Text {
     /// parser accepts only a number, so the text gets the placeholder `1`. Any tokens after a second `;` are
     /// added unchanged, and the text parser reports them.
     fn count(&mut self, tokens: &[TokenTree]) {
-        let end = position(tokens, &|token| is_punct(token, ';')).unwrap_or(tokens.len());
+        let end = find_punct(tokens, ';').unwrap_or(tokens.len());
         let (count, behind) = tokens.split_at(end);
         if let Some(place) = Location::of(count) {
             let zero = matches!(count, [TokenTree::Literal(number)] if number.to_string() == "0");
@@ -201,13 +182,8 @@ impl Text {
     }
 
     fn place(&self, range: &Range<usize>) -> Option<Location> {
-        let mut place: Option<Location> = None;
-        for piece in &self.pieces {
-            if piece.range.start < range.end && range.start < piece.range.end {
-                place = Some(place.map_or(piece.place, |first| first.to(piece.place)));
-            }
-        }
-        place
+        let overlaps = |piece: &&Piece| piece.range.start < range.end && range.start < piece.range.end;
+        self.pieces.iter().filter(overlaps).map(|piece| piece.place).reduce(Location::to)
     }
 
     fn piece_at(&self, range: &Range<usize>) -> &[TokenTree] {
@@ -219,7 +195,7 @@ impl Text {
         // Each name in the text comes from a token, so this fallback is never used.
         let unnamed = || Ident::new("_unnamed", Span::call_site());
         chain.map(&mut |written| name(self.piece_at(&written.range)).unwrap_or_else(unnamed), &mut |count| {
-            self.piece_at(&count.range).iter().cloned().collect()
+            to_stream(self.piece_at(&count.range))
         })
     }
 }

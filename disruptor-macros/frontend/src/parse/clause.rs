@@ -3,12 +3,13 @@
 use disruptor_syntax::service::{Service, ServiceStage, split_returned};
 use disruptor_syntax::settings::{self, Key, SETTINGS};
 use disruptor_syntax::{
-    Arg, Body, Expr, Location, Report, Settings, StageClause, is_punct, position, suggest,
+    Arg, Body, Expr, Location, Report, Settings, StageClause, is_colon, is_punct, position, split_list,
+    suggest,
 };
 use proc_macro2::{Delimiter, Ident, TokenTree};
 
 use super::punctuation::is_path;
-use super::values::{finished, keep, known, once, twice, written};
+use super::values::{finished, known, once, twice, written};
 use super::{args, chain, event, named, next, options};
 
 /// Reads a clause, without its `;`, into the body. `written_names` has the names of all settings in the body.
@@ -44,7 +45,7 @@ fn one(
         [] => {}
         _ if chain::is_outside(tokens) => body.unordered_stages.extend(chain::outside(tokens, report)),
         tokens if named::begins(tokens) => named::parse(tokens, body, report),
-        [TokenTree::Ident(name), colon, value @ ..] if is_punct(colon, ':') && !is_path(colon) => {
+        [TokenTree::Ident(name), colon, value @ ..] if is_colon(colon) => {
             setting(name, value, written_names, body, service, report);
         }
         [TokenTree::Ident(name), rest @ ..] => stage(name, rest, body, service, report),
@@ -83,7 +84,7 @@ pub(crate) fn setting(
             settings.event_has_error |= event.is_none();
             if settings.event.is_some() {
                 twice(name, report);
-                keep(event.and_then(|event| event.value), &mut body.unused_exprs);
+                body.unused_exprs.extend(event.and_then(|event| event.value));
             } else {
                 settings.event = event;
             }
@@ -139,7 +140,7 @@ pub(crate) fn setting(
         Key::Clear => {
             if settings.clear.is_some() {
                 twice(name, report);
-                keep(value, &mut body.unused_exprs);
+                body.unused_exprs.extend(value);
             } else {
                 settings.clear = value.map(|value| (name.clone(), value));
             }
@@ -206,11 +207,9 @@ fn reply(name: &Ident, value: Option<&Expr>, service: &mut Service, report: &mut
 
 /// Reads `field: Type`. Returns `None` for anything else, such as several fields.
 fn typed_field(value: &Expr) -> Option<(TokenTree, Expr)> {
-    let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
-    match args::split(&tokens)[..] {
-        [[field @ (TokenTree::Ident(_) | TokenTree::Literal(_)), colon, kind @ ..]]
-            if is_punct(colon, ':') && !is_path(colon) =>
-        {
+    let tokens = value.trees();
+    match split_list(&tokens)[..] {
+        [[field @ (TokenTree::Ident(_) | TokenTree::Literal(_)), colon, kind @ ..]] if is_colon(colon) => {
             Some((field.clone(), Expr::of(kind)?))
         }
         _ => None,
@@ -219,12 +218,12 @@ fn typed_field(value: &Expr) -> Option<(TokenTree, Expr)> {
 
 /// Reads the fields of `input`: `raw, account`.
 fn input(value: &Expr, report: &mut Report) -> Vec<TokenTree> {
-    let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
+    let tokens = value.trees();
     let mut fields = vec![];
-    for written in args::split(&tokens) {
+    for written in split_list(&tokens) {
         match written {
             [] => {}
-            [field @ TokenTree::Ident(_), colon, _, ..] if is_punct(colon, ':') && !is_path(colon) => {
+            [field @ TokenTree::Ident(_), colon, _, ..] if is_colon(colon) => {
                 let help = "leave the types out, or name one field: `input: raw: Vec<u8>;`";
                 report.error(colon.span(), "a list of several fields can't have types", help);
                 fields.push(field.clone());
@@ -294,7 +293,7 @@ fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, service: &mut Se
         }
     }
     let keyword = next::is_keyword(name);
-    if keyword || body.stages.iter().any(|other| other.name == *name) {
+    if keyword || body.clause(name).is_some() {
         if keyword {
             let text = format!("`{name}` is a keyword and can't be a stage's name");
             report.error(name.span(), text, format!("write another name, such as `{name}_stage`"));
@@ -304,9 +303,9 @@ fn stage(name: &Ident, mut rest: &[TokenTree], body: &mut Body, service: &mut Se
             report.error(name.span(), format!("stage `{name}` is defined twice"), help);
         }
         for option in clause.options.written() {
-            keep(option.value.cloned(), &mut body.unused_exprs);
+            body.unused_exprs.extend(option.value.cloned());
         }
-        keep(clause.handler, &mut body.unused_exprs);
+        body.unused_exprs.extend(clause.handler);
     } else {
         if let (Some(args), Some(_)) = (&mut clause.args, &clause.options.state) {
             args.insert(0, Arg::State);
@@ -326,10 +325,7 @@ fn misplaced(name: &Ident, rest: &[TokenTree], report: &mut Report) -> Option<Ex
     let is_sign =
         |token: &TokenTree| matches!(token, TokenTree::Punct(punct) if "=-:>~".contains(punct.as_char()));
     let (sign, value) = rest.split_at(position(rest, &|token| !is_sign(token)).unwrap_or(rest.len()));
-    let mut spelt = String::new();
-    for sign in sign {
-        spelt += &sign.to_string();
-    }
+    let spelt: String = sign.iter().map(ToString::to_string).collect();
     let (place, text, help) = match (Location::of(sign), value) {
         (Some(place), _) => {
             let text = format!("unexpected `{spelt}` in stage `{name}`");

@@ -79,13 +79,13 @@ fn has_second_pipeline(items: &[Item]) -> bool {
 }
 
 fn tokens(items: Vec<Item>) -> TokenStream {
-    let mut tokens = vec![];
+    let mut tokens = TokenStream::new();
     for item in items {
         tokens.extend(Attribute::tokens(&item.attributes));
         tokens.extend(item.tokens);
         tokens.extend(item.end);
     }
-    tokens.into_iter().collect()
+    tokens
 }
 
 /// One outcome of the declaration's first condition.

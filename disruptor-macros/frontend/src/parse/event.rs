@@ -1,28 +1,20 @@
 //! Reads the setting `event`: `event: Type = expression;`.
 
-use disruptor_syntax::{EventSetting, Expr, Report, is_punct, is_type};
+use disruptor_syntax::{EventSetting, Expr, Report, angle_step, is_punct, is_type};
 use proc_macro2::{Delimiter, TokenTree};
+
+use super::punctuation::without_group;
 
 /// Splits `Type = expression` at the `=` outside of angle brackets. Reports a value without a type.
 pub(super) fn parse(value: &Expr, report: &mut Report) -> Option<EventSetting> {
-    let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
-    let mut depth = 0_i32;
-    let mut cut = None;
-    for (at, token) in tokens.iter().enumerate() {
-        let TokenTree::Punct(punct) = token else { continue };
-        let arrow = at > 0 && is_punct(&tokens[at - 1], '-');
-        match punct.as_char() {
-            '<' => depth += 1,
-            '>' if !arrow => depth -= 1,
-            '=' if depth == 0 => {
-                cut = Some(at);
-                break;
-            }
-            _ => {}
-        }
-    }
+    let tokens = value.trees();
+    let mut depth = 0;
+    let cut = (0..tokens.len()).find(|at| {
+        depth += angle_step(&tokens, *at);
+        depth == 0 && is_punct(&tokens[*at], '=')
+    });
     if let Some(at) = cut {
-        let first = Expr::new(tokens[at + 1..].iter().cloned().collect());
+        let first = Expr::of(&tokens[at + 1..]);
         return Some(EventSetting { kind: Expr::of(&without_group(tokens[..at].to_vec()))?, value: first });
     }
     let tokens = without_group(tokens);
@@ -35,17 +27,6 @@ pub(super) fn parse(value: &Expr, report: &mut Report) -> Option<EventSetting> {
         format!("write the type before it: `event: {type_name} = {};`", value.tokens).replace(" :: ", "::");
     report.error(value.place(), "`event` needs a type before this value", help);
     Some(EventSetting { kind: kind?, value: Some(value.clone()) })
-}
-
-/// Removes the invisible group that surrounds a type if a `macro_rules!` macro passes it as `$event:ty`. The
-/// type is later used in patterns, which can't begin with such a group.
-fn without_group(mut tokens: Vec<TokenTree>) -> Vec<TokenTree> {
-    while let [TokenTree::Group(group)] = &tokens[..]
-        && group.delimiter() == Delimiter::None
-    {
-        tokens = group.stream().into_iter().collect();
-    }
-    tokens
 }
 
 /// If the tokens can only be a value, returns the value's type, or an empty slice if the type can't be

@@ -3,7 +3,7 @@
 //! Brackets are single tokens here, which leaves a flat list of operands and operators. The recogniser may
 //! accept too much, because rustc checks the expression anyway. It needs no recursion.
 
-use disruptor_syntax::{is_joint, is_punct};
+use disruptor_syntax::{is_group, is_joint, is_punct};
 use proc_macro2::{Delimiter, TokenTree};
 
 /// The binary operators, each before those that it begins with.
@@ -265,8 +265,4 @@ impl<'a> Reader<'a> {
 
 fn is_word(token: &TokenTree, words: &[&str]) -> bool {
     matches!(token, TokenTree::Ident(word) if words.iter().any(|wanted| word == wanted))
-}
-
-fn is_group(token: &TokenTree, delimiter: Delimiter) -> bool {
-    matches!(token, TokenTree::Group(group) if group.delimiter() == delimiter)
 }

@@ -14,7 +14,7 @@ pub(super) fn refuse(tokens: Vec<TokenTree>, body: &mut Body, report: &mut Repor
         match (token, &tokens[end - 1]) {
             (TokenTree::Ident(_), TokenTree::Ident(method)) if end > at + 1 => {
                 tell(method, &tokens[at..end], report);
-                if !body.stages.iter().any(|stage| stage.name == *method) {
+                if body.clause(method).is_none() {
                     body.stages.push(StageClause { has_error: true, ..StageClause::new(method.clone()) });
                 }
                 left.push(TokenTree::Ident(method.clone()));
@@ -36,10 +36,7 @@ pub(super) fn refuse(tokens: Vec<TokenTree>, body: &mut Body, report: &mut Repor
 }
 
 fn tell(method: &proc_macro2::Ident, path: &[TokenTree], report: &mut Report) {
-    let mut written = String::new();
-    for token in path {
-        written += &token.to_string();
-    }
+    let written: String = path.iter().map(ToString::to_string).collect();
     let help = format!(
         "declare a stage that calls it, and write `{method}` in the chain: \
          `{method} = |event, sequence, end| {written}(event, sequence, end);`"
@@ -49,17 +46,11 @@ fn tell(method: &proc_macro2::Ident, path: &[TokenTree], report: &mut Report) {
 }
 
 fn has_method(tokens: &[TokenTree]) -> bool {
-    for (at, token) in tokens.iter().enumerate() {
-        let found = match token {
-            TokenTree::Ident(_) => path(&tokens[at..]) > 1,
-            TokenTree::Group(group) => has_method(&inside(group)),
-            _ => false,
-        };
-        if found {
-            return true;
-        }
-    }
-    false
+    tokens.iter().enumerate().any(|(at, token)| match token {
+        TokenTree::Ident(_) => path(&tokens[at..]) > 1,
+        TokenTree::Group(group) => has_method(&inside(group)),
+        _ => false,
+    })
 }
 
 /// Returns the number of tokens in a path such as `book.orders.apply`.

@@ -38,7 +38,7 @@ mod values;
 
 use disruptor_syntax::service::Service;
 use disruptor_syntax::{
-    Body, Location, Report, StageClause, find, is_joint, is_punct, normalize_spacing, position,
+    Body, Report, StageClause, find, find_punct, is_joint, is_punct, normalize_spacing, position,
 };
 use proc_macro2::{Ident, Span, TokenStream, TokenTree};
 
@@ -97,12 +97,9 @@ pub(crate) fn parse_any(input: TokenStream, service: &mut Service, report: &mut 
     if body.chains.is_empty() && body.unordered_stages.is_empty() && report.is_empty() {
         let help = match &body.stages[..] {
             [] => "add one: `< first -> (left, right) -> last >`".to_owned(),
-            [first, others @ ..] => {
-                let mut names = first.name.to_string();
-                for stage in others {
-                    names += &format!(" -> {}", stage.name);
-                }
-                format!("add one with the order of the stages: `< {names} >`")
+            stages => {
+                let names: Vec<_> = stages.iter().map(|stage| stage.name.to_string()).collect();
+                format!("add one with the order of the stages: `< {} >`", names.join(" -> "))
             }
         };
         let end = tokens.all.last().map_or_else(Span::call_site, TokenTree::span);
@@ -116,7 +113,7 @@ fn add_conditional_stages(names: Vec<Ident>, body: &mut Body) {
     for name in names {
         // The same condition may have removed the stage's clause or function. Mark the stage, so that rustc
         // doesn't look for a function. In a named pipeline, the stage is a field instead.
-        if body.named.is_none() && !body.stages.iter().any(|clause| clause.name == name) {
+        if body.named.is_none() && body.clause(&name).is_none() {
             body.stages.push(StageClause { has_error: true, ..StageClause::new(name.clone()) });
         }
         body.unordered_stages.push(name);
@@ -256,7 +253,7 @@ impl Tokens {
     /// ends where the final chains begin.
     fn clause(&mut self, report: &mut Report) -> Vec<TokenTree> {
         let rest = &self.all[self.at..];
-        if let Some(end) = position(rest, &|token| is_punct(token, ';')) {
+        if let Some(end) = find_punct(rest, ';') {
             let clause = rest[..end].to_vec();
             self.at += end + 1;
             return clause;
@@ -278,9 +275,7 @@ impl Tokens {
                 Some(_) => "put `;` before the chain",
                 None => "add `;` at the end",
             };
-            let end = Location::of(&clause[clause.len() - 1..]);
-            let end = end.unwrap_or_else(|| name.span().into());
-            report.error(end, format!("`{name}` must end with `;`"), help);
+            report.error(clause[clause.len() - 1].span(), format!("`{name}` must end with `;`"), help);
         }
         self.at += clause.len();
         clause

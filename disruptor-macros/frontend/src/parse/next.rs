@@ -2,9 +2,9 @@
 
 use disruptor_syntax::service::split_returned;
 use disruptor_syntax::settings::{self, SETTINGS};
-use disruptor_syntax::{Report, find, is_joint, is_punct, is_type, position};
+use disruptor_syntax::{Report, find, is_colon, is_group, is_joint, is_punct, is_type, position};
 use disruptor_topology::parse::is_reserved;
-use proc_macro2::{Delimiter, Ident, Spacing, TokenTree};
+use proc_macro2::{Delimiter, Ident, TokenTree};
 
 use super::expression::is_expression;
 use super::punctuation::{is_operator, is_path};
@@ -104,8 +104,7 @@ fn first(clause: &[TokenTree], from: usize, is: &dyn Fn(usize) -> bool) -> (Opti
 
 /// Returns true for a character that isn't part of a longer operator.
 fn is_lone(clause: &[TokenTree], at: usize, character: char) -> bool {
-    let joined = matches!(&clause[at - 1], TokenTree::Punct(before) if before.spacing() == Spacing::Joint);
-    is_punct(&clause[at], character) && !is_path(&clause[at]) && !joined
+    is_punct(&clause[at], character) && !is_path(&clause[at]) && !is_path(&clause[at - 1])
 }
 
 /// Returns true at a setting, such as `ring:`.
@@ -113,19 +112,15 @@ fn is_setting(clause: &[TokenTree], at: usize) -> bool {
     let [TokenTree::Ident(name), colon, rest @ ..] = &clause[at..] else { return false };
     // `reply:` can also be a loop label or a closure parameter. Treat it as the setting only in the form
     // `reply: field: Type`.
-    let has_field = matches!(rest, [_, second, ..] if is_punct(second, ':') && !is_path(second));
-    is_punct(colon, ':')
-        && !is_path(colon)
+    let has_field = matches!(rest, [_, second, ..] if is_colon(second));
+    is_colon(colon)
         && settings::find(SETTINGS, &name.to_string()).is_some()
         && (*name != "reply" || has_field)
 }
 
 /// Returns true if the next tokens are `name(list) { options } =`.
 fn is_stage(clause: &[TokenTree], at: usize, needs_list: bool) -> bool {
-    let is_list = |token: &TokenTree| match token {
-        TokenTree::Group(list) => list.delimiter() == Delimiter::Parenthesis,
-        _ => false,
-    };
+    let is_list = |token| is_group(token, Delimiter::Parenthesis);
     let [TokenTree::Ident(name), rest @ ..] = &clause[at..] else { return false };
     if is_keyword(name) || needs_list && !rest.first().is_some_and(is_list) {
         return false;
@@ -146,7 +141,7 @@ fn begins(clause: &[TokenTree], at: usize, is_event: bool) -> bool {
         // A name after another name begins a new clause, unless it follows a keyword or a label, as in `break
         // 'outer value`.
         TokenTree::Ident(before) => !is_keyword(before) && !is_punct(&clause[at - 2], '\''),
-        TokenTree::Punct(before) if before.as_char() == '>' => is_event && !is_joint_dash(&clause[at - 2]),
+        TokenTree::Punct(before) if before.as_char() == '>' => is_event && !is_joint(&clause[at - 2], "-"),
         TokenTree::Punct(before) => {
             let behind = position(&clause[at + 1..], &|token| !matches!(token, TokenTree::Group(_)));
             before.as_char() == ',' && behind.is_some_and(|behind| is_lone(clause, at + 1 + behind, '='))
@@ -162,10 +157,6 @@ fn stage(clause: &[TokenTree], value: usize, is_event: bool) -> Option<usize> {
         equals = find(equals + 1..clause.len(), &is_equals)?;
     }
     (value + 1..equals).rev().find(|at| matches!(clause[*at], TokenTree::Ident(_)))
-}
-
-fn is_joint_dash(token: &TokenTree) -> bool {
-    is_punct(token, '-') && is_path(token)
 }
 
 pub(super) fn is_keyword(name: &Ident) -> bool {

@@ -2,8 +2,8 @@
 
 use disruptor_syntax::settings::{Key, OPTIONS, POLL_WORDS};
 use disruptor_syntax::{
-    Expr, KeyField, Location, Options, Report, ShardKey, field_name, integer, is_punct, normalize_spacing,
-    option_end, position, suggest,
+    Expr, KeyField, Location, Options, Report, ShardKey, field_name, find_punct, is_punct, normalize_spacing,
+    option_end, split_list, suggest, to_stream,
 };
 use proc_macro2::{Delimiter, Group, Ident, TokenTree};
 
@@ -14,7 +14,7 @@ use super::values::{known, once, twice, written, written_names};
 pub(super) fn parse(list: &Group, options: &mut Options, unused_exprs: &mut Vec<Expr>, report: &mut Report) {
     let tokens = normalize_spacing(list.stream());
     let written_names = written_names(&tokens);
-    if let Some(semicolon) = position(&tokens, &|token| is_punct(token, ';')) {
+    if let Some(semicolon) = find_punct(&tokens, ';') {
         report.error(
             tokens[semicolon].span(),
             "options must be separated by `,`, not `;`",
@@ -164,7 +164,7 @@ fn on_drop(value: &Expr, report: &mut Report) -> &'static str {
 /// Reads the key of a shard: `&field`, a tuple of those, or a function of the event. Returns `None` if a
 /// field isn't valid.
 fn key(value: Expr, report: &mut Report) -> Option<ShardKey> {
-    let mut tokens: Vec<_> = value.tokens.clone().into_iter().collect();
+    let mut tokens = value.trees();
     if let [TokenTree::Group(tuple)] = &tokens[..]
         && tuple.delimiter() == Delimiter::Parenthesis
     {
@@ -174,7 +174,7 @@ fn key(value: Expr, report: &mut Report) -> Option<ShardKey> {
         return Some(ShardKey::Event(value));
     }
     let mut fields = vec![];
-    for written in args::split(&tokens).into_iter().filter(|written| !written.is_empty()) {
+    for written in split_list(&tokens).into_iter().filter(|written| !written.is_empty()) {
         fields.push(key_field(written, report)?);
     }
     Some(ShardKey::Fields(fields))
@@ -195,21 +195,8 @@ fn key_field(written: &[TokenTree], report: &mut Report) -> Option<KeyField> {
         }
     };
     let name = match field {
-        // Normalize a tuple index such as `0x1`, so that the key and the argument list use the same name for
-        // the field.
-        TokenTree::Literal(literal) => match integer(&literal.to_string()) {
-            Some((number, "")) => number.to_string(),
-            Some((number, _)) => {
-                let text = "a field's number can't have a suffix";
-                report.error(field.span(), text, format!("write `{number}`"));
-                return None;
-            }
-            None => {
-                report.error(field.span(), format!("expected a field, found `{literal}`"), help);
-                return None;
-            }
-        },
+        TokenTree::Literal(literal) => args::field_number(literal, help, report)?,
         field => field_name(field),
     };
-    Some(KeyField { field: field.clone(), name, inner: inner.iter().cloned().collect() })
+    Some(KeyField { field: field.clone(), name, inner: to_stream(inner) })
 }

@@ -3,12 +3,11 @@
 //! It doesn't look into expressions and types, because their attributes are rustc's to handle.
 
 use disruptor_syntax::service::split_returned;
-use disruptor_syntax::{Expr, bars, is_punct, normalize_spacing, position};
+use disruptor_syntax::{Expr, bars, find_punct, is_colon, is_punct, normalize_spacing, split_list};
 use proc_macro2::{Delimiter, Group, TokenTree};
 
 use super::attributes::Attribute;
-use super::punctuation::is_path;
-use super::{args, named};
+use super::named;
 
 /// Where attributes are written.
 #[derive(Clone, Copy, PartialEq)]
@@ -39,7 +38,7 @@ pub(super) fn rewrite(item: &[TokenTree], replace: Replace<'_>) -> Vec<TokenTree
     match item {
         [open, ..] if is_punct(open, '<') => writer.chain(item),
         _ if named::begins(item) => writer.plain(item),
-        [TokenTree::Ident(name), colon, value @ ..] if is_punct(colon, ':') && !is_path(colon) => {
+        [TokenTree::Ident(name), colon, value @ ..] if is_colon(colon) => {
             writer.unchanged(&item[..2]);
             if *name == "input" || *name == "reply" {
                 writer.fields(value);
@@ -98,8 +97,7 @@ impl Writer<'_> {
 
     /// Writes `value` or `Type = value`.
     fn setting(&mut self, tokens: &[TokenTree]) {
-        let equals = position(tokens, &|token| is_punct(token, '='));
-        let (first, second) = tokens.split_at(equals.map_or(tokens.len(), |at| at + 1));
+        let (first, second) = split_after(tokens, '=');
         self.value(first);
         self.value(second);
     }
@@ -110,7 +108,7 @@ impl Writer<'_> {
         let start = self.tokens.len();
         self.list(Place::Entry, tokens, first_length, Self::plain);
         if self.tokens.len() == start {
-            let mut fields = args::split(tokens);
+            let mut fields = split_list(tokens);
             fields.retain(|field| !field.is_empty());
             self.value(fields.last().unwrap_or(&tokens));
         }
@@ -150,8 +148,7 @@ impl Writer<'_> {
     }
 
     fn option(&mut self, tokens: &[TokenTree]) {
-        let colon = position(tokens, &|token| is_punct(token, ':'));
-        let (name, value) = tokens.split_at(colon.map_or(tokens.len(), |at| at + 1));
+        let (name, value) = split_after(tokens, ':');
         self.plain(name);
         self.setting(value);
     }
@@ -196,8 +193,7 @@ impl Writer<'_> {
     }
 
     fn shard(&mut self, tokens: &[TokenTree]) {
-        let semicolon = position(tokens, &|token| is_punct(token, ';'));
-        let (name, count) = tokens.split_at(semicolon.map_or(tokens.len(), |at| at + 1));
+        let (name, count) = split_after(tokens, ';');
         self.chain(name);
         self.value(count);
     }
@@ -216,9 +212,13 @@ impl Writer<'_> {
     }
 }
 
+fn split_after(tokens: &[TokenTree], sign: char) -> (&[TokenTree], &[TokenTree]) {
+    tokens.split_at(find_punct(tokens, sign).map_or(tokens.len(), |at| at + 1))
+}
+
 /// Returns the length of the first argument, field or parameter.
 fn first_length(tokens: &[TokenTree]) -> usize {
-    args::split(tokens)[0].len()
+    split_list(tokens)[0].len()
 }
 
 /// Returns true if the token is a `#`, or contains one at any depth.

@@ -1,18 +1,17 @@
 //! Checks the names and values of settings and options, which share the form `name: value`.
 
 use disruptor_syntax::settings::{self, Row};
-use disruptor_syntax::{Expr, Report, bars, is_punct, suggest};
+use disruptor_syntax::{Expr, Report, bars, is_colon, is_punct, suggest};
 use proc_macro2::{Ident, TokenTree};
 
-use super::punctuation::{is_operator, is_path};
+use super::punctuation::is_operator;
 
 /// Returns the names in a list of `name: value`.
 pub(super) fn written_names(tokens: &[TokenTree]) -> Vec<String> {
     let mut written_names = vec![];
     for pair in tokens.windows(2) {
         if let [TokenTree::Ident(name), colon] = pair
-            && is_punct(colon, ':')
-            && !is_path(colon)
+            && is_colon(colon)
         {
             written_names.push(name.to_string());
         }
@@ -30,22 +29,16 @@ pub(super) fn known(
     report: &mut Report,
 ) -> Option<&'static Row> {
     let written = name.to_string();
-    match settings::find(table, &written) {
-        Some(row) => Some(row),
-        None => {
-            let mut free = vec![];
-            for row in table {
-                if !written_names.iter().any(|other| other == row.name) {
-                    free.push(row.name);
-                }
-            }
-            let guess = suggest::closest(&written, &free);
-            let suggestion = guess.map_or(String::new(), |guess| format!("did you mean `{guess}`? "));
-            let help = format!("{suggestion}the {what}s are {}", settings::names(table));
-            report.error(name.span(), format!("there is no {what} `{written}`"), help);
-            settings::find(table, guess?)
-        }
+    if let Some(row) = settings::find(table, &written) {
+        return Some(row);
     }
+    let mut free: Vec<_> = table.iter().map(|row| row.name).collect();
+    free.retain(|name| !written_names.iter().any(|other| other == name));
+    let guess = suggest::closest(&written, &free);
+    let suggestion = guess.map_or(String::new(), |guess| format!("did you mean `{guess}`? "));
+    let help = format!("{suggestion}the {what}s are {}", settings::names(table));
+    report.error(name.span(), format!("there is no {what} `{written}`"), help);
+    settings::find(table, guess?)
 }
 
 /// Returns the value of a setting or option, or reports an error that shows how to write it.
@@ -62,7 +55,7 @@ pub(super) fn written(name: &Ident, row: &Row, value: &[TokenTree], report: &mut
 /// Reports an error and returns false if an expression ends with an operator. Without this check, rustc would
 /// report the error at the end of the expansion, not at the operator.
 pub(super) fn finished(value: &Expr, report: &mut Report) -> bool {
-    let tokens: Vec<_> = value.tokens.clone().into_iter().collect();
+    let tokens = value.trees();
     let [before @ .., last] = &tokens[..] else { return true };
     let range = is_punct(last, '.') && before.last().is_some_and(|before| is_punct(before, '.'));
     let text = match () {
@@ -84,16 +77,9 @@ pub(super) fn once(
 ) {
     if place.is_some() {
         twice(name, report);
-        keep(value, unused_exprs);
+        unused_exprs.extend(value);
     } else {
         *place = value;
-    }
-}
-
-/// Keeps an unused expression, so that rustc checks it.
-pub(super) fn keep(unused: Option<Expr>, unused_exprs: &mut Vec<Expr>) {
-    if let Some(unused) = unused {
-        unused_exprs.push(unused);
     }
 }
 

@@ -6,11 +6,7 @@ use super::{MAX_DEPTH, MAX_NAMES, Spanned, lexer::Token};
 use crate::finding::{Code, Concern, Finding};
 
 fn error(code: Code, places: &[&Range<usize>], text: impl Into<String>, help: impl Into<String>) -> Finding {
-    let mut concerns = Vec::new();
-    for &place in places {
-        concerns.push(Concern::Text(place.clone()));
-    }
-    Finding::error(code, text, help, concerns)
+    Finding::error(code, text, help, places.iter().map(|&place| Concern::Text(place.clone())).collect())
 }
 
 /// `body` is the whole body, which has no chain.

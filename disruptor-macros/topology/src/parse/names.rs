@@ -23,13 +23,7 @@ pub fn is_reserved(word: &str) -> bool {
 
 /// Reads a whole decimal number above zero. It may have `_` between its digits.
 pub(super) fn count(word: &str) -> Option<usize> {
-    let mut digits = String::new();
-    for digit in word.chars() {
-        if digit != '_' {
-            digits.push(digit);
-        }
-    }
-    digits.parse().ok().filter(|&count| count > 0)
+    word.replace('_', "").parse().ok().filter(|&count| count > 0)
 }
 
 #[cfg(test)]

@@ -53,8 +53,7 @@ fn twice(stage: &str, field: Option<&str>, entries: &Entries<'_>) -> Finding {
     }
     // The first item of `concerns` is the one that gets underlined. That should be the duplicate entry, so
     // move the original entry to the end.
-    let first = concerns.remove(0);
-    concerns.push(first);
+    concerns.rotate_left(1);
     let written = words::and(&written);
     let (text, help) = match field {
         Some(field) => (
@@ -101,7 +100,13 @@ fn clash(graph: &Graph, one: StageId, other: StageId, findings: &mut Vec<Finding
     }
     // Both tables have the same keys in the same order.
     for ((_, mine), (_, theirs)) in mine.iter().zip(theirs.iter()) {
-        findings.push(Clash::new(Side::new(graph, one, mine), Side::new(graph, other, theirs)).finding());
+        findings.push(
+            Clash::new(
+                Side { name: graph.name(one), entries: mine },
+                Side { name: graph.name(other), entries: theirs },
+            )
+            .finding(),
+        );
     }
 }
 
@@ -112,10 +117,6 @@ struct Side<'a> {
 }
 
 impl<'a> Side<'a> {
-    fn new(graph: &'a Graph, stage: StageId, entries: &'a Entries<'a>) -> Self {
-        Self { name: graph.name(stage), entries }
-    }
-
     fn writes(&self) -> bool {
         self.entries.iter().any(|(_, access)| access.writes())
     }

@@ -53,9 +53,7 @@ fn from_smallest(path: &[usize]) -> Vec<usize> {
             smallest = at;
         }
     }
-    let mut turned = path[smallest..].to_vec();
-    turned.extend_from_slice(&path[..smallest]);
-    turned
+    [&path[smallest..], &path[..smallest]].concat()
 }
 
 fn cycle(graph: &Graph, stages: &[usize]) -> Finding {
@@ -92,12 +90,7 @@ fn cycle(graph: &Graph, stages: &[usize]) -> Finding {
 
 /// Returns the first edge that is written between two stages.
 fn edge(graph: &Graph, from: StageId, to: StageId) -> Option<EdgeId> {
-    for (edge, start, end) in graph.edges() {
-        if (start, end) == (from, to) {
-            return Some(edge);
-        }
-    }
-    None
+    graph.edges().find(|&(_, start, end)| (start, end) == (from, to)).map(|(edge, ..)| edge)
 }
 
 /// Returns the edges that lead back to a stage on the path of a depth-first search.

@@ -15,7 +15,7 @@ mod settings;
 mod stages;
 
 use disruptor_syntax::service::Service;
-use disruptor_syntax::{Body, ExpansionPlan, Report, clauses};
+use disruptor_syntax::{Body, ExpansionPlan, Report};
 use disruptor_topology::Plan;
 
 use super::Lowered;
@@ -40,5 +40,5 @@ pub(super) fn plan(
         return None;
     }
     service.ring = Some(ring::plan(body, service, lowered, plan, report)?);
-    Some(lowered.expansion_plan(plan, &[], clauses(body)))
+    Some(lowered.expansion_plan(plan, &[], body))
 }

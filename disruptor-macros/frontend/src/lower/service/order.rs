@@ -1,7 +1,7 @@
 //! Checks the order of a service's stages, and the data that flows between them.
 
 use disruptor_syntax::service::Service;
-use disruptor_syntax::{Body, Clauses, Location, Report, clauses, field_name};
+use disruptor_syntax::{Body, Location, Report, field_name};
 use disruptor_topology::{Access, Plan, StageId, Target};
 use proc_macro2::TokenTree;
 
@@ -11,17 +11,17 @@ use crate::lower::{Lowered, kinds};
 struct Order<'a> {
     lowered: &'a Lowered,
     plan: &'a Plan,
-    clauses: Clauses<'a>,
+    body: &'a Body,
 }
 
 /// Reports any stage ordering that could make recovery lose or change a reply, a state or an effect.
 pub(super) fn check(body: &Body, service: &Service, lowered: &Lowered, plan: &Plan, report: &mut Report) {
     let (Some([input]), Some((reply, _))) = (body.settings.input.as_deref(), &service.reply) else { return };
-    let order = Order { lowered, plan, clauses: clauses(body) };
+    let order = Order { lowered, plan, body };
     let (journal, replicate) = (lowered.graph.stage_named("journal"), lowered.graph.stage_named("replicate"));
     let mut reported = vec![];
     for stage in lowered.graph.stages() {
-        let (name, state) = (order.name(stage), order.clauses.state(&lowered.stages[stage.index()]));
+        let (name, state) = (order.name(stage), body.state(&lowered.stages[stage.index()]));
         let place = lowered.stages[stage.index()].span().into();
         let is_wrong = if order.is_effect(stage) {
             order.misses(stage, &[journal, replicate], &format!("the effect `{name}`"), place, report)
@@ -35,7 +35,9 @@ pub(super) fn check(body: &Body, service: &Service, lowered: &Lowered, plan: &Pl
         }
     }
     kinds::check_after_effects(body, lowered, plan, &reported, report);
-    match order.last_writer(reply) {
+    // Stages that write the same field are always ordered.
+    let last_writer = plan.order().iter().rev().find_map(|stage| Some((*stage, order.write(*stage, reply)?)));
+    match last_writer {
         None => {
             let help = format!(
                 "let the stage that decides the reply return it, `-> {reply}`, or list `&mut {reply}`"
@@ -56,7 +58,7 @@ impl Order<'_> {
     }
 
     fn is_effect(&self, stage: StageId) -> bool {
-        self.clauses.is_effect(&self.lowered.stages[stage.index()])
+        self.body.is_effect(&self.lowered.stages[stage.index()])
     }
 
     /// Returns the location of an access in the stage's argument list that satisfies the predicate `is`.
@@ -69,11 +71,6 @@ impl Order<'_> {
     fn write(&self, stage: StageId, field: &TokenTree) -> Option<Location> {
         let field = Target::Field(field_name(field));
         self.access(stage, &|access| access.writes() && access.target.overlaps(&field)).map(|(_, at)| at)
-    }
-
-    /// Returns the stage that writes a field last. Stages that write the same field are always ordered.
-    fn last_writer(&self, field: &TokenTree) -> Option<(StageId, Location)> {
-        self.plan.order().iter().rev().find_map(|stage| Some((*stage, self.write(*stage, field)?)))
     }
 
     /// Checks that the stage runs after each of the log stages (`journal`, `replicate`) in `logs`. Returns

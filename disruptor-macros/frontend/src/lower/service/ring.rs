@@ -2,8 +2,8 @@
 //! barrier `replicate`.
 
 use disruptor_syntax::service::{Service, ServiceRing, is_log_stage};
-use disruptor_syntax::{Body, Report, clauses, field_name};
-use disruptor_topology::{Access, Graph, Plan, StageId, Target};
+use disruptor_syntax::{Body, Report, field_name};
+use disruptor_topology::{Access, Plan, StageId, Target};
 use proc_macro2::{Ident, Span};
 
 use crate::lower::{Lowered, fusion, indices, threads};
@@ -21,9 +21,9 @@ pub(super) fn plan(
     let of_handlers = checked(&ring, report)?;
     fusion::check(body, &ring, &of_handlers, report);
     let mut threads = threads::of(body, &ring, &of_handlers, report);
-    let is_replayed = |id: &StageId| !clauses(body).is_effect(&ring.stages[id.index()]);
+    let is_replayed = |id: &StageId| !body.is_effect(&ring.stages[id.index()]);
     let (replayed, effects): (Vec<_>, Vec<_>) = of_handlers.order().iter().copied().partition(is_replayed);
-    let early = early_stages(body, (declared, plan), (&ring, &of_handlers), &replayed, &threads);
+    let early = early_stages(body, declared, plan, &ring, &of_handlers, &replayed, &threads);
     let reply = Target::Field(field_name(&service.reply.as_ref()?.0));
     let mut name = "reply".to_owned();
     while ring.graph.stage_named(&name).is_some() {
@@ -52,7 +52,7 @@ pub(super) fn plan(
         threads.iter().flat_map(|it| split(it, &groups, body, ring, plan)).collect()
     };
     let whole = checked(&ring, report)?;
-    let shared_plan = ring.expansion_plan(&whole, &parts(&shared, &ring, &whole), clauses(body));
+    let shared_plan = ring.expansion_plan(&whole, &parts(&shared, &ring, &whole), body);
     let shared_declared_heads = heads(&shared, &ring);
 
     let replicate = (!early.is_empty()).then(|| {
@@ -67,14 +67,14 @@ pub(super) fn plan(
     let parts = parts(&threads, &ring, &whole);
     threads.extend(replicate.map(|replicate| vec![replicate]));
     Some(ServiceRing {
-        plan: ring.expansion_plan(&whole, &parts, clauses(body)),
+        plan: ring.expansion_plan(&whole, &parts, body),
         shared: shared_plan,
         collector: collector.index(),
         order: indices(&[&replayed[..], &effects[..]].concat()),
         declared_heads: heads(&threads, &ring),
         shared_declared_heads,
         replicate: replicate.map(StageId::index),
-        fusable: fusable(body, (&ring, &whole), &parts, &effects),
+        fusable: fusable(body, &ring, &whole, &parts, &effects),
     })
 }
 
@@ -82,15 +82,17 @@ pub(super) fn plan(
 /// `replicate`, and neither follow another kind of stage nor share its thread.
 fn early_stages(
     body: &Body,
-    (declared, declared_plan): (&Lowered, &Plan),
-    (ring, plan): (&Lowered, &Plan),
+    declared: &Lowered,
+    declared_plan: &Plan,
+    ring: &Lowered,
+    plan: &Plan,
     replayed: &[StageId],
     threads: &[Vec<StageId>],
 ) -> Vec<StageId> {
     let Some(replicate) = declared.graph.stage_named("replicate") else { return vec![] };
     let waits = |stage: &StageId| {
         let as_declared = declared.graph.stage_named(ring.graph.name(*stage));
-        clauses(body).state(&ring.stages[stage.index()]).is_some()
+        body.state(&ring.stages[stage.index()]).is_some()
             || as_declared.is_none_or(|stage| declared_plan.reaches(replicate, stage))
     };
     let (mut late, mut early): (Vec<_>, Vec<_>) = replayed.iter().copied().partition(waits);
@@ -105,13 +107,14 @@ fn early_stages(
 /// threads: with shards, cores, a wait strategy or a name, or by fusing an effect to another kind of stage.
 fn fusable(
     body: &Body,
-    (ring, plan): (&Lowered, &Plan),
+    ring: &Lowered,
+    plan: &Plan,
     threads: &[Vec<StageId>],
     effects: &[StageId],
 ) -> Vec<usize> {
     let is_late = |stage: &StageId| effects.iter().any(|it| it == stage || plan.reaches(*it, *stage));
     let asks_for_thread = |stage: &StageId| {
-        let clause = clauses(body).get(ring.graph.name(*stage));
+        let clause = body.clause_named(ring.graph.name(*stage));
         clause.is_some_and(|clause| threads::leads(&clause.options))
     };
     let fusable: Vec<_> = threads.iter().filter(|thread| !is_late(&thread[0])).collect();
@@ -136,7 +139,7 @@ fn split(
     ring: &Lowered,
     plan: &Plan,
 ) -> Vec<Vec<StageId>> {
-    let head = clauses(body).get(ring.graph.name(declared[0]));
+    let head = body.clause_named(ring.graph.name(declared[0]));
     let leader = head.is_some_and(|clause| threads::leads(&clause.options)).then_some(declared[0]);
     let mut threads: Vec<Vec<StageId>> = vec![];
     for group in groups {
@@ -181,21 +184,13 @@ fn checked(ring: &Lowered, report: &mut Report) -> Option<Plan> {
 
 /// Returns the stages with handlers, in the same order relative to each other.
 fn without_log(body: &Body, declared: &Lowered, plan: &Plan) -> Lowered {
-    let mut ring = Lowered {
-        graph: Graph::new(),
-        stages: vec![],
-        edges: vec![],
-        accesses: vec![],
-        fused: vec![],
-        input: vec![],
-        shards: declared.shards.clone(),
-    };
+    let mut ring = Lowered { shards: declared.shards.clone(), ..Lowered::default() };
     let mut kept = vec![];
     for (old, name) in declared.graph.stages().zip(declared.names()) {
         if !is_log_stage(name) {
             let new = ring.stage(name);
             ring.graph.place(new);
-            ring.accesses(new, clauses(body).get(&name.to_string()));
+            ring.accesses(new, body.clause(name));
             kept.push((old, new));
         }
     }

@@ -6,7 +6,7 @@ use disruptor_topology::{Access, Mode, Target};
 use proc_macro2::Ident;
 
 use super::event;
-use crate::lower::{clear, lists};
+use crate::lower::{chained, clear, lists};
 
 /// Checks everything that doesn't need the topology. Afterwards, every stage in a chain has a clause.
 pub(crate) fn prepare(body: &mut Body, service: &mut Service, report: &mut Report) {
@@ -21,12 +21,7 @@ pub(crate) fn prepare(body: &mut Body, service: &mut Service, report: &mut Repor
     }
     input(body, service, place, report);
     unsupported(body, service, report);
-    let mut placed = body.unordered_stages.clone();
-    for chain in &body.chains {
-        for name in chain.names() {
-            placed.push(name.clone());
-        }
-    }
+    let placed = [body.unordered_stages.clone(), chained(body)].concat();
     if !placed.is_empty() && !placed.iter().any(|name| name == "journal") {
         let help = format!("begin the chain with it: `< journal -> {} >`", placed[0]);
         report.error(placed[0].span(), "a service must have the stage `journal`", help);
@@ -35,7 +30,7 @@ pub(crate) fn prepare(body: &mut Body, service: &mut Service, report: &mut Repor
     event::complete(body, service, report);
     log_stages(body, &placed, report);
     for name in placed {
-        if !body.stages.iter().any(|clause| clause.name == name) {
+        if body.clause(&name).is_none() {
             body.stages.push(StageClause::new(name));
         }
     }

@@ -60,7 +60,7 @@ fn arguments(clause: &StageClause, service: &Service, report: &mut Report) {
                 None => format!("add `{{ effect }}` to `{name}`"),
             };
             report.error(follow_up, text, help);
-        } else if clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch)) {
+        } else if clause.takes_end_of_batch() {
             let text = format!("`{name}` can't take both `follow_up` and `end_of_batch`");
             let help = "leave `end_of_batch` out: a repeated effect has other batches, so its calls \
                         couldn't be logged once";
@@ -72,16 +72,10 @@ fn arguments(clause: &StageClause, service: &Service, report: &mut Report) {
         let help = "move what a replay must not repeat to a stage with `{ effect }`";
         report.error(clause.list.unwrap_or(name.span()), text, help);
     }
-    for arg in clause.args() {
-        if let Arg::Access { access, place, .. } = arg
-            && access.target == Target::Batch
-        {
+    for (access, place) in clause.accesses() {
+        if access.target == Target::Batch {
             let text = format!("`{name}` takes `{access}`, but a service handles its calls one by one");
-            report.error(
-                *place,
-                text,
-                "take the fields of one event; an effect can also take `end_of_batch`",
-            );
+            report.error(place, text, "take the fields of one event; an effect can also take `end_of_batch`");
         }
     }
     match &clause.handler {
@@ -100,7 +94,7 @@ fn arguments(clause: &StageClause, service: &Service, report: &mut Report) {
 /// timing, because both differ in a replay.
 fn replayed(clause: &StageClause, report: &mut Report) {
     let (name, options) = (&clause.name, &clause.options);
-    if clause.args().iter().any(|arg| matches!(arg, Arg::EndOfBatch)) {
+    if clause.takes_end_of_batch() {
         let text = format!("`{name}` takes `end_of_batch`, but a replay has other batches");
         let help = "leave `end_of_batch` out, or do the work that needs it in a stage with `{ effect }`";
         report.error(clause.list.unwrap_or(name.span()), text, help);
