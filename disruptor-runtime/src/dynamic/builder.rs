@@ -301,8 +301,7 @@ pub struct Group<'a, E, P = One> {
 impl<E: Send + Sync + 'static, P: Publication + 'static> Group<'_, E, P> {
     /// Adds stages that each wait for the whole group. Returns them as the next group.
     pub fn then(self, stages: impl IntoIterator<Item = Stage<E>>) -> Self {
-        let Group { builder, names } = self.builder.add(stages, self.names);
-        Group { builder, names }
+        self.builder.add(stages, self.names)
     }
 
     /// The same as [`then`](Self::then).

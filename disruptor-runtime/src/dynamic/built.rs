@@ -91,10 +91,9 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
     /// [`SpawnError`], in which case no thread is left running. [`SpawnError::Pollers`] if the pipeline has
     /// pollers: start it with [`spawn_with_pollers`](Self::spawn_with_pollers).
     pub fn spawn(self) -> Result<(DynamicProducer<E, P>, Running<Handlers>), SpawnError> {
-        let pollers: Vec<_> =
-            (self.stages.iter()).filter(|(stage, _)| matches!(stage.role, Role::Poller(_))).collect();
-        if !pollers.is_empty() {
-            let stages = pollers.into_iter().map(|(stage, _)| stage.name.clone()).collect();
+        let pollers = self.stages.iter().filter(|(stage, _)| matches!(stage.role, Role::Poller(_)));
+        let stages: Vec<_> = pollers.map(|(stage, _)| stage.name.clone()).collect();
+        if !stages.is_empty() {
             return Err(SpawnError::Pollers { stages });
         }
         let (producer, running, _) = self.spawn_with_pollers()?;

@@ -1,5 +1,6 @@
 //! The cores of this machine, as Linux describes them in `/sys`.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::fs;
 use std::path::Path;
@@ -90,17 +91,11 @@ fn online(sys: &Path) -> Option<Vec<usize>> {
 
 /// Returns the cores that share this core's last-level cache.
 fn last_cache(core: &Path) -> Option<Vec<usize>> {
-    let mut best: Option<(u32, Vec<usize>)> = None;
-    for entry in fs::read_dir(core.join("cache")).ok()?.filter_map(Result::ok) {
-        let level = fs::read_to_string(entry.path().join("level")).ok();
-        let level = level.and_then(|level| level.trim().parse::<u32>().ok());
-        if let (Some(level), Some(cores)) = (level, list(&entry.path().join("shared_cpu_list")))
-            && best.as_ref().is_none_or(|(known, _)| level > *known)
-        {
-            best = Some((level, cores));
-        }
-    }
-    best.map(|(_, cores)| cores)
+    let caches = fs::read_dir(core.join("cache")).ok()?.flatten().filter_map(|entry| {
+        let level: u32 = fs::read_to_string(entry.path().join("level")).ok()?.trim().parse().ok()?;
+        Some((level, list(&entry.path().join("shared_cpu_list"))?))
+    });
+    caches.min_by_key(|(level, _)| Reverse(*level)).map(|(_, cores)| cores)
 }
 
 /// Returns the node of each core that belongs to one.
