@@ -116,7 +116,6 @@ fn join_learns_which_process_has_the_producer() {
         let (folder, options) = place("line");
         let mut other = Other::ready("producer", folder.path());
         let pid = other.child.id();
-
         let running = Line { first: work, second: work }.pipeline().attach(&options).expect("it attaches");
         let ring = Ring::open(&options).expect("it is there");
         let late = running.join_within(SHORT).map(drop).map_err(|error| ring.explain(error));
@@ -149,7 +148,6 @@ fn observer_learns_which_process_has_died() {
     within("observer learns which process has died", || {
         let (folder, options) = place("tap");
         let mut tap = Other::ready("tap", folder.path());
-
         let mut observer = Observer::<u64>::open(Watch::new(&options).starting_at(0)).expect("it is there");
         let seen = observer.next(LIMIT).expect("it is open").expect("in time");
         assert_eq!(seen.event, 7);

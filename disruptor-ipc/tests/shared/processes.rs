@@ -174,7 +174,6 @@ fn stage_in_another_process_gets_every_event_as_the_stage_before_left_it() {
     within("stage in another process gets every event as the stage before left it", || {
         let (folder, options) = place("trades");
         let mut book = Other::start("book", folder.path());
-
         let (mut producer, running) = doubling().pipeline().create(&options).expect("it starts");
         let ring = Ring::open(&options).expect("it is there");
         ring.wait_ready(LIMIT).expect("the other process comes");
@@ -211,12 +210,10 @@ fn second_owner_is_refused_and_told_who_the_first_is() {
     within("second owner is refused and told who the first is", || {
         let (folder, options) = place("trades");
         let first = Other::ready("publish", folder.path());
-
         let Err(Error::Owned { owner, .. }) = doubling().pipeline().create(&options).map(drop) else {
             panic!("refused")
         };
         assert_eq!((owner.stage, owner.pid, owner.status), (None, first.child.id(), Status::Alive));
-
         let Err(error) = doubling().pipeline().attach(&options).map(drop) else { panic!("refused") };
         assert!(
             error.to_string().contains(&format!("stage `double` is in process {}", first.child.id())),
@@ -255,7 +252,6 @@ fn with_book(
     then: OnDeath,
 ) -> (TradesProducer, TradesRunning<Double, Elsewhere>, Other) {
     let options = Options::new("trades").folder(folder).resume().on_death("book", then);
-
     let (producer, running) = doubling().pipeline().create(&options).expect("it starts");
     let book = Other::ready("book", folder);
     (producer, running, book)

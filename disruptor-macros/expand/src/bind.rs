@@ -19,7 +19,7 @@ pub(super) fn handler(body: &Body, clause: &StageClause, planned: &PlannedStage)
     let (ring, value) = (ring(planned), with_error_type(&handler));
     match clause.args.as_deref() {
         _ if is_broken(body, clause) => {
-            // A compile error has already been reported. The handler is still emitted, so that rustc checks it.
+            // An error has been reported. The handler is still emitted, so that rustc checks it.
             let handler = clause.handler.as_ref().map(unused);
             quote_mixed!({ #handler __disruptor::unknown() })
         }

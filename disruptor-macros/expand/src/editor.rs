@@ -111,7 +111,10 @@ impl Context<'_> {
         // While `reply` is being typed, the input's type shows that this is a service.
         let is_generated = self.service.is_some() || self.body.settings.input_type.is_some();
         let generated = is_generated.then(|| Ident::new(GENERATED_EVENT, Span::call_site()).into());
-        let event = written.iter().find(|clause| matches!(&clause[..], [TokenTree::Ident(name), colon, ..] if *name == "event" && is_punct(colon, ':')));
+        let event = written.iter().find(|clause| match &clause[..] {
+            [TokenTree::Ident(name), colon, ..] => *name == "event" && is_punct(colon, ':'),
+            _ => false,
+        });
         let mut slot = Some(slot(event.map_or(generated.as_slice(), |event| &event[2..])));
         let mut tokens = TokenStream::new();
         for clause in written {
@@ -142,12 +145,8 @@ impl Context<'_> {
         idents(clause, &mut words);
         if self.body.named.is_some() {
             for word in words {
-                let field = word_if(
-                    self.handler_source(&word) == HandlerSource::Field,
-                    &word,
-                    "$0 let _ = &disruptor_given().$1;",
-                );
-                tokens.extend(field);
+                let is_given = self.handler_source(&word) == HandlerSource::Field;
+                tokens.extend(word_if(is_given, &word, "$0 let _ = &disruptor_given().$1;"));
             }
             let end = "#[cfg(all())] let _ = &disruptor_given().disruptor_method::<()>();";
             tokens.extend(code(end, &[]));
@@ -156,7 +155,6 @@ impl Context<'_> {
         for word in words {
             self.handlers.push(Handler { stage: word.to_string(), is_declared: false });
             let is_function = self.handler_source(&word) == HandlerSource::Function;
-
             let template = "let __handlers = (__handlers, { use disruptor_names::*; $0 $1 });";
             tokens.extend(word_if(is_function, &word, template));
         }

@@ -1,7 +1,6 @@
 //! Binds the handler of a stage that has an argument list.
 
 use disruptor_syntax::{Arg, Body, Expr, PlannedStage, StageClause};
-
 use proc_macro2::{Delimiter, Group, Ident, Span, TokenStream, TokenTree};
 use quote::{ToTokens, quote, quote_spanned};
 

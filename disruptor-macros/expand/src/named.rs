@@ -105,7 +105,6 @@ pub(super) fn pipeline(
     let bindings = fields.iter().map(|field| binding(body, field.clause, &plan.stages[field.id], &count));
     let races = unlisted::races(body, plan);
     let structs = quote!(#handlers #races #stages #(#bindings)*);
-
     let value = quote!(#errors #value);
     let implementation = implementation(named, body, plan, &fields, &structs, &value, bounds);
     quote!(#imports #implementation)
@@ -122,7 +121,6 @@ pub(super) fn for_editor(
     let fields = fields(named, body, plan);
     let value = quote!(__words::pipeline());
     // Use `plain_bounds`, because `bounds` refers to traits that the editor's expansion doesn't contain.
-
     let implementation =
         implementation(named, body, plan, &fields, &TokenStream::new(), &value, plain_bounds);
     quote!(#words #implementation)
@@ -263,7 +261,6 @@ fn implementation(
     let (mut parameters, mut where_clauses) = (vec![], vec![]);
     for field in fields {
         let (of_bound, bound) = bounds(body, plan, field);
-
         parameters.extend_from_slice(&of_bound);
         where_clauses.push(bound);
     }

@@ -73,12 +73,16 @@ fn arguments(list: Option<&Group>) -> (TokenStream, usize) {
         return (code(event, &[]), 3);
     };
     let tokens = normalize_spacing(list.stream());
-    let mut written = split_list(&tokens);
-    written.pop_if(|last| last.is_empty());
-    let mut arguments: TokenStream = written.iter().map(|written| argument(written)).collect();
+    let (mut arguments, mut count, mut rest) = (TokenStream::new(), 0, &tokens[..]);
+    while !rest.is_empty() {
+        let written = split_list(rest)[0];
+        rest = rest.get(written.len() + 1..).unwrap_or_default();
+        arguments.extend(argument(written));
+        count += 1;
+    }
     let end = "let __parts = (__parts, { use __words::arguments::*; #[cfg(any())] () }).0;";
     arguments.extend(code(end, &[]));
-    (arguments, written.len())
+    (arguments, count)
 }
 
 /// Generates the code for an argument: `&field`, `&mut field: Type`, `&*`, `&mut [*]` or `sequence`. The code

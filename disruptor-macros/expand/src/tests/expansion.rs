@@ -127,7 +127,8 @@ fn followers_of_a_released_poller_wait_for_its_upstreams() {
     assert_contains(
         &code,
         &[
-            // `a` wakes `p` and `c`. It also wakes `q` and `b`, which wait for `a` once the pollers are dropped.
+            // `a` wakes `p` and `c`. It also wakes `q` and `b`, which wait for `a` once the pollers are
+            // dropped.
             "launch::<Head, (S1::Wait, (S2::Wait, (S3::Wait, S4::Wait)))>(__plan, 0)",
             "poller::<After<0>, (S2::Wait, S3::Wait)>(__plan, 1)",
             "poller::<AfterPoller<1, After<0>>, S3::Wait>(__plan, 2)",

@@ -29,6 +29,7 @@ pub(crate) fn clear(body: &mut Body, report: &mut Report) {
         return;
     }
     let clear = Unit::Stage(name);
+    // No other stage can share a poller's thread.
     let steps = match &last[..] {
         [only @ Unit::Stage(name)] if !body.clause(name).is_some_and(StageClause::is_polled) => {
             vec![Step::Fused(vec![only.clone(), clear])]
