@@ -6,11 +6,11 @@
 //! Bounds: two producers, one stage, a ring of two slots, and three claims. One claim is aborted, and its
 //! slot is reused.
 
-use super::{Model, check, read};
+use super::{Model, check, join, parks, yields};
 use crate::barrier::{After, Head};
 use crate::memory::Memory;
 use crate::sync::{Ordering, thread};
-use crate::wait::{Blocking, Yielding};
+use crate::wait::Blocking;
 
 #[test]
 fn no_stage_sees_an_aborted_claim() {
@@ -18,18 +18,16 @@ fn no_stage_sees_an_aborted_claim() {
         let model = Model::<_, 1>::multi();
         let mut first = model.yielding::<After<0>>();
         let mut second = first.clone();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
+        let stage = model.reads::<Head, ()>(0, yields());
         let gives_up = thread::spawn(move || {
             let mut claim = second.claim(1).expect("it is open");
             claim[0].set(66);
             claim.abort();
         });
-        for value in 1..=2 {
-            first.publish(|event| event.set(value)).expect("it is open");
-        }
+        first.send_each(1..=2);
         drop(first);
-        gives_up.join().expect("no panic");
-        assert_eq!(read(stage), [1, 2]);
+        join(gives_up);
+        assert_eq!(join(stage), [1, 2]);
         model.ends_well();
     });
 }
@@ -41,14 +39,12 @@ fn a_batch_over_the_slot_of_an_old_gap_is_handled_as_a_whole() {
     check(2, || {
         let model = Model::<_, 1>::multi();
         let mut producer = model.yielding::<After<0>>();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
-        producer.publish(|event| event.set(1)).expect("it is open");
+        let stage = model.reads::<Head, ()>(0, yields());
+        producer.send(1);
         producer.claim(1).expect("it is open").abort();
-        let both =
-            producer.publish_batch(2, |batch| batch.zip(2..).for_each(|(event, value)| event.set(value)));
-        assert_eq!(both.expect("it is open"), 2..4);
+        assert_eq!(producer.send_pair(2), 2..4);
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -59,15 +55,15 @@ fn a_batch_over_the_slot_of_an_old_gap_is_handled_as_a_whole() {
 fn stages_omit_a_gap_and_are_woken_by_it() {
     check(1, || {
         let model = Model::<_, 2>::multi();
-        let mut producer = model.producer::<After<1>, Blocking, _>(Blocking::after(0));
-        let before = model.reads::<Head, Blocking>(0, Blocking::after(0));
-        let behind = model.reads::<After<0>, Blocking>(1, Blocking::after(0));
+        let mut producer = model.producer::<After<1>, Blocking, _>(parks());
+        let before = model.reads::<Head, Blocking>(0, parks());
+        let behind = model.reads::<After<0>, Blocking>(1, parks());
         let mut claim = producer.claim(1).expect("it is open");
         claim[0].set(66);
         drop(claim);
-        producer.publish(|event| event.set(1)).expect("it is open");
+        producer.send(1);
         drop(producer);
-        assert_eq!((read(before), read(behind)), (vec![1], vec![1]));
+        assert_eq!((join(before), join(behind)), (vec![1], vec![1]));
         model.ends_well();
     });
 }
@@ -78,12 +74,12 @@ fn stages_omit_a_gap_and_are_woken_by_it() {
 fn dropping_a_producer_ends_its_leaked_claim() {
     check(3, || {
         let model = Model::<_, 1>::multi();
-        let mut producer = model.producer::<After<0>, Blocking, _>(Blocking::after(0));
-        let stage = model.reads::<Head, Blocking>(0, Blocking::after(0));
-        producer.publish(|event| event.set(1)).expect("it is open");
+        let mut producer = model.producer::<After<0>, Blocking, _>(parks());
+        let stage = model.reads::<Head, Blocking>(0, parks());
+        producer.send(1);
         std::mem::forget(producer.claim(1).expect("it is open"));
         drop(producer);
-        assert_eq!(read(stage), [1]);
+        assert_eq!(join(stage), [1]);
         model.ends_well();
     });
 }
@@ -102,15 +98,15 @@ fn until_handled<const STAGES: usize>(model: &Model<crate::publication::Multi<2>
 fn a_stage_parked_at_a_claim_is_woken_by_its_abort() {
     check(2, || {
         let model = Model::<_, 1>::multi();
-        let mut first = model.producer::<After<0>, Blocking, _>(Blocking::after(0));
+        let mut first = model.producer::<After<0>, Blocking, _>(parks());
         let mut second = first.clone();
-        let stage = model.reads::<Head, Blocking>(0, Blocking::after(0));
+        let stage = model.reads::<Head, Blocking>(0, parks());
         let claim = first.claim(1).expect("it is open");
-        second.publish(|event| event.set(1)).expect("it is open");
+        second.send(1);
         drop(claim);
         until_handled(&model, 2);
         drop((first, second));
-        assert_eq!(read(stage), [1]);
+        assert_eq!(join(stage), [1]);
         model.ends_well();
     });
 }

@@ -7,15 +7,11 @@
 //! as the topology needs. Longer chains would only repeat the interaction between two stages, and wider
 //! fan-ins would only repeat the fan-in of two. All threads use a yielding wait strategy.
 
-use super::{Model, check, read};
+use super::{Model, check, join, yields};
 use crate::barrier::{After, Head, Workers};
 use crate::wait::Yielding;
 
 type Y = Yielding;
-
-fn yields() -> Y {
-    Yielding::default()
-}
 
 #[test]
 fn a_stage_sees_the_writes_of_the_stage_before_it() {
@@ -24,12 +20,10 @@ fn a_stage_sees_the_writes_of_the_stage_before_it() {
         let mut producer = model.yielding::<After<1>>();
         let before = model.writes::<Head, Y>(0, yields());
         let behind = model.reads::<After<0>, ()>(1, yields());
-        for value in 1..=2 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=2);
         drop(producer);
-        before.join().expect("no panic");
-        assert_eq!(read(behind), [10, 20]);
+        join(before);
+        assert_eq!(join(behind), [10, 20]);
         model.ends_well();
     });
 }
@@ -44,12 +38,10 @@ fn the_producer_waits_for_both_of_its_gates() {
         let mut producer = model.yielding::<(After<0>, After<1>)>();
         let one = model.reads::<Head, ()>(0, yields());
         let other = model.reads::<Head, ()>(1, yields());
-        let both =
-            producer.publish_batch(2, |events| events.zip(1..).for_each(|(event, value)| event.set(value)));
-        both.expect("it is open");
-        producer.publish(|event| event.set(3)).expect("it is open");
+        producer.send_pair(1);
+        producer.send(3);
         drop(producer);
-        assert_eq!((read(one), read(other)), (vec![1, 2, 3], vec![1, 2, 3]));
+        assert_eq!((join(one), join(other)), (vec![1, 2, 3], vec![1, 2, 3]));
         model.ends_well();
     });
 }
@@ -63,10 +55,10 @@ fn a_stage_after_two_others_waits_for_both() {
         let one = model.reads::<Head, Y>(0, yields());
         let other = model.reads::<Head, Y>(1, yields());
         let both = model.writes::<(After<0>, After<1>), ()>(2, yields());
-        producer.publish(|event| event.set(1)).expect("it is open");
+        producer.send(1);
         drop(producer);
-        both.join().expect("no panic");
-        assert_eq!((read(one), read(other)), (vec![1], vec![1]));
+        join(both);
+        assert_eq!((join(one), join(other)), (vec![1], vec![1]));
         model.ends_well();
     });
 }
@@ -79,10 +71,10 @@ fn a_stage_after_a_shard_waits_for_all_its_workers() {
         let one = model.reads::<Head, Y>(0, yields());
         let other = model.reads::<Head, Y>(1, yields());
         let both = model.writes::<Workers<0, 2>, ()>(2, yields());
-        producer.publish(|event| event.set(1)).expect("it is open");
+        producer.send(1);
         drop(producer);
-        both.join().expect("no panic");
-        assert_eq!((read(one), read(other)), (vec![1], vec![1]));
+        join(both);
+        assert_eq!((join(one), join(other)), (vec![1], vec![1]));
         model.ends_well();
     });
 }

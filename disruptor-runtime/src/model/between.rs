@@ -7,7 +7,7 @@
 
 use std::io;
 
-use super::{Event, Model, RING, STAGES, check, read};
+use super::{Event, Model, RING, STAGES, check, join, parks, yields};
 use crate::barrier::{After, Head};
 use crate::failure::BoxError;
 use crate::member::Member;
@@ -69,21 +69,15 @@ fn model<const STAGES_: usize>() -> Model<Single, STAGES_> {
     Model(memory)
 }
 
-fn parks() -> Blocking {
-    Blocking::after(0)
-}
-
 #[test]
 fn a_stage_and_its_producer_wake_each_other() {
     check(3, || {
         let model = model::<1>();
         let mut producer = model.producer::<After<0>, Blocking, _>(parks());
         let stage = model.reads::<Head, Blocking>(0, parks());
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -96,9 +90,9 @@ fn a_stage_wakes_the_stage_after_it() {
         let mut producer = model.producer::<After<1>, Blocking, _>(parks());
         let before = model.reads::<Head, Blocking>(0, parks());
         let behind = model.reads::<After<0>, Blocking>(1, parks());
-        producer.publish(|event| event.set(1)).expect("it is open");
+        producer.send(1);
         drop(producer);
-        assert_eq!((read(before), read(behind)), (vec![1], vec![1]));
+        assert_eq!((join(before), join(behind)), (vec![1], vec![1]));
         model.ends_well();
     });
 }
@@ -116,7 +110,7 @@ fn a_stage_goes_on_after_a_death() {
         head.commit(&mut claimant, claim, 1);
         head.leave(&claimant);
         model.0.signals(&mut |signal| signal.wake_anyway());
-        assert_eq!(read(stage), [0]);
+        assert_eq!(join(stage), [0]);
         model.ends_well();
     });
 }
@@ -127,7 +121,7 @@ fn a_stage_goes_on_after_a_death() {
 fn a_stage_omits_what_dead_producers_have_not_published() {
     check(2, || {
         let model = Model::<_, 1>::multi();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
+        let stage = model.reads::<Head, ()>(0, yields());
         let head = model.0.head();
         let (mut writes, mut has_written) = (head.join(), head.join());
         assert_eq!(head.claim(&mut writes, 1), Ok(0));
@@ -135,9 +129,9 @@ fn a_stage_omits_what_dead_producers_have_not_published() {
         head.commit(&mut has_written, claim, 1);
         head.take_over(0, &mut |sequence| assert_eq!(sequence, 0));
         let mut producer = model.yielding::<After<0>>();
-        producer.publish(|event| event.set(7)).expect("it is open");
+        producer.send(7);
         drop(producer);
-        assert_eq!(read(stage), [0, 7]);
+        assert_eq!(join(stage), [0, 7]);
         model.ends_well();
     });
 }
@@ -158,12 +152,10 @@ fn a_skipped_stage_passes_on_every_event() {
             }
         });
         let behind = model.reads::<After<0>, Blocking>(1, parks());
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!(read(behind), [1, 2, 3]);
-        skips.join().expect("no panic");
+        assert_eq!(join(behind), [1, 2, 3]);
+        join(skips);
         model.ends_well();
     });
 }
@@ -175,15 +167,13 @@ fn the_end_of_a_dead_stage_reaches_all_that_wait() {
     check(2, || {
         let model = model::<2>();
         let mut producer = model.producer::<After<1>, Blocking, _>(parks());
-        for value in 1..=2 {
-            producer.publish(|event| event.set(value)).expect("there is room");
-        }
+        producer.send_each(1..=2);
         let present = Member::new(Arc::clone(&model.0) as _).present().expect("it is there");
         let behind = model.reads::<After<0>, Blocking>(1, parks());
         let buries = thread::spawn(move || present.end_dead_stage(0));
-        assert!(producer.publish(|event| event.set(3)).is_err());
-        assert_eq!(read(behind), []);
-        buries.join().expect("no panic");
+        assert!(producer.try_send(3).is_err());
+        assert_eq!(join(behind), []);
+        join(buries);
         model.ends_well();
     });
 }

@@ -14,16 +14,12 @@
 //! misses a publication, it assumes that the publication is visible when it polls again after a short delay.
 //! Loom can't express this assumption, so the models omit the cases that depend on it.
 
-use super::{Model, check, read};
+use super::{Model, check, join, parks, yields};
 use crate::barrier::{After, Head};
 use crate::memory::{AnyMemory, Memory};
 use crate::publication::Publication;
 use crate::sync::{Arc, thread};
-use crate::wait::{Blocking, Idle, LiteBlocking, Wait, Yielding};
-
-fn parks() -> Blocking {
-    Blocking::after(0)
-}
+use crate::wait::{Blocking, Idle, LiteBlocking, Wait};
 
 /// The stage parks until the cursor advances, and the producer parks until the stage advances.
 #[test]
@@ -32,11 +28,9 @@ fn a_stage_and_its_producer_wake_each_other() {
         let model = Model::<_, 1>::single();
         let mut producer = model.producer::<After<0>, Blocking, _>(parks());
         let stage = model.reads::<Head, Blocking>(0, parks());
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -47,11 +41,9 @@ fn a_stage_and_its_producer_wake_each_other_with_lite_blocking() {
         let model = Model::<_, 1>::single();
         let mut producer = model.producer::<After<0>, LiteBlocking, _>(LiteBlocking::after(0));
         let stage = model.reads::<Head, LiteBlocking>(0, LiteBlocking::after(0));
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -64,9 +56,9 @@ fn a_stage_wakes_the_stage_after_it() {
         let mut producer = model.producer::<After<1>, Blocking, _>(parks());
         let before = model.reads::<Head, Blocking>(0, parks());
         let behind = model.reads::<After<0>, Blocking>(1, parks());
-        producer.publish(|event| event.set(1)).expect("it is open");
+        producer.send(1);
         drop(producer);
-        assert_eq!((read(before), read(behind)), (vec![1], vec![1]));
+        assert_eq!((join(before), join(behind)), (vec![1], vec![1]));
         model.ends_well();
     });
 }
@@ -79,13 +71,11 @@ fn several_producers_wake_the_stage() {
         let mut first = model.producer::<After<0>, Blocking, _>(parks());
         let mut second = first.clone();
         let stage = model.reads::<Head, Blocking>(0, parks());
-        let other = loom::thread::spawn(move || second.publish(|event| event.set(10)).expect("it is open"));
-        for value in 1..=2 {
-            first.publish(|event| event.set(value)).expect("it is open");
-        }
+        let other = thread::spawn(move || second.send(10));
+        first.send_each(1..=2);
         drop(first);
-        other.join().expect("no panic");
-        let mut seen = read(stage);
+        join(other);
+        let mut seen = join(stage);
         seen.sort_unstable();
         assert_eq!(seen, [1, 2, 10]);
         model.ends_well();
@@ -110,17 +100,17 @@ impl Wait for Dozing {
 fn claim_wakes_a_thread_that_dozes() {
     check(3, || {
         let model = Model::<_, 1>::single();
-        let mut producer = model.producer::<After<0>, Dozing, _>(Yielding::default());
+        let mut producer = model.producer::<After<0>, Dozing, _>(yields());
         let memory = Arc::clone(&model.0);
         let dozing = thread::spawn(move || {
             let head = memory.head();
             memory.published().doze(None, || head.refuse_next_claim(), || head.claimed() > 0);
         });
         while !model.0.head().refuses_claims() {
-            loom::thread::yield_now();
+            thread::yield_now();
         }
-        producer.publish(|event| event.set(1)).expect("it is open");
-        dozing.join().expect("no panic");
+        producer.send(1);
+        join(dozing);
         assert!(!model.0.head().refuses_claims());
     });
 }
@@ -130,13 +120,11 @@ fn claim_wakes_a_thread_that_dozes() {
 fn stage_that_dozes_handles_every_event() {
     check(1, || {
         let model = Model::<_, 1>::single();
-        let mut producer = model.producer::<After<0>, Dozing, _>(Yielding::default());
+        let mut producer = model.producer::<After<0>, Dozing, _>(yields());
         let stage = model.reads::<Head, ()>(0, Dozing);
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -146,14 +134,12 @@ fn stage_that_dozes_handles_every_event() {
 fn stage_that_dozes_is_woken_by_a_full_ring() {
     check(2, || {
         let model = Model::<_, 1>::single();
-        let mut producer = model.producer::<After<0>, Dozing, _>(Yielding::default());
+        let mut producer = model.producer::<After<0>, Dozing, _>(yields());
         let stage = model.reads::<Head, ()>(0, Dozing);
-        let written =
-            producer.publish_batch(2, |events| events.zip(1..).for_each(|(it, value)| it.set(value)));
-        written.expect("it is open");
-        producer.publish(|event| event.set(3)).expect("it is open");
+        producer.send_pair(1);
+        producer.send(3);
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -164,15 +150,15 @@ fn stage_that_dozes_is_woken_by_a_full_ring() {
 fn close_outlasts_a_stage_that_dozes() {
     check(2, || {
         let model = Model::<_, 1>::single();
-        let mut producer = model.producer::<After<0>, Dozing, _>(Yielding::default());
+        let mut producer = model.producer::<After<0>, Dozing, _>(yields());
         let stage = model.reads::<Head, ()>(0, Dozing);
         let memory = Arc::clone(&model.0);
         let closer = thread::spawn(move || memory.close());
-        let published = producer.publish(|event| event.set(1)).is_ok();
-        closer.join().expect("no panic");
+        let published = producer.try_send(1).is_ok();
+        join(closer);
         assert!(model.0.head().is_closed());
-        assert!(producer.publish(|event| event.set(2)).is_err());
-        let seen = read(stage);
+        assert!(producer.try_send(2).is_err());
+        let seen = join(stage);
         assert!(seen.is_empty() || (published && seen == [1]), "{seen:?} {published}");
         model.ends_well();
     });

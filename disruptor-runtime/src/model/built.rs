@@ -4,21 +4,13 @@
 //! pollers, one of which is removed or added. Loom doesn't explore the start of the pipeline. All wait
 //! strategies park. If a wake-up goes to the wrong signal, a thread waits forever, and loom reports that.
 
-use std::time::Duration;
-
-use super::{Event, check};
+use super::{Event, FOREVER, check, join, parks};
 use crate::dynamic::{Builder, OnDrop, Poll, PollError, Poller, Stage};
 use crate::sync::thread;
-use crate::wait::Blocking;
 
-/// A timeout that never expires, because time doesn't pass in a model.
-const FOREVER: Duration = Duration::from_secs(1 << 32);
-
-fn parks() -> Blocking {
-    Blocking::after(0)
-}
-
+/// Also stops exploring, until the model has started the pipeline.
 fn builder() -> Builder<Event> {
+    loom::stop_exploring();
     let mut builder = Builder::single(super::RING, Event::default);
     builder.room_for(3).wait(parks()).producer_wait(parks());
     builder
@@ -43,7 +35,6 @@ fn poll(poller: &mut Poller<Event>, most: usize) -> Vec<u64> {
 #[test]
 fn a_released_poller_does_not_hold_back_the_producer() {
     check(1, || {
-        loom::stop_exploring();
         let mut builder = builder();
         builder.handle_events_with(["stays", "leaves"].map(|name| Stage::poller(name, OnDrop::Release)));
         let built = builder.build().expect("a valid pipeline");
@@ -53,12 +44,10 @@ fn a_released_poller_does_not_hold_back_the_producer() {
         loom::explore();
         let left = thread::spawn(move || drop(leaves));
         let stayed = thread::spawn(move || poll(&mut stays, usize::MAX));
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!(stayed.join().expect("no panic"), [1, 2, 3]);
-        left.join().expect("no panic");
+        assert_eq!(join(stayed), [1, 2, 3]);
+        join(left);
         drop(running);
     });
 }
@@ -68,7 +57,6 @@ fn a_released_poller_does_not_hold_back_the_producer() {
 #[test]
 fn a_poller_after_a_released_one_waits_for_the_producer() {
     check(2, || {
-        loom::stop_exploring();
         let mut builder = builder();
         builder
             .handle_events_with([Stage::poller("leaves", OnDrop::Release)])
@@ -80,12 +68,10 @@ fn a_poller_after_a_released_one_waits_for_the_producer() {
         loom::explore();
         let seen = thread::spawn(move || poll(&mut behind, usize::MAX));
         let left = thread::spawn(move || poll(&mut leaves, 1));
-        for value in 1..=2 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=2);
         drop(producer);
-        assert_eq!(seen.join().expect("no panic"), [1, 2]);
-        assert!([1, 2].starts_with(&left.join().expect("no panic")));
+        assert_eq!(join(seen), [1, 2]);
+        assert!([1, 2].starts_with(&join(left)));
         drop(running);
     });
 }
@@ -93,7 +79,6 @@ fn a_poller_after_a_released_one_waits_for_the_producer() {
 #[test]
 fn a_poller_that_ends_the_pipeline_ends_the_producers_wait() {
     check(2, || {
-        loom::stop_exploring();
         let mut builder = builder();
         builder.handle_events_with([Stage::poller("ends", OnDrop::End)]);
         let built = builder.build().expect("a valid pipeline");
@@ -101,9 +86,9 @@ fn a_poller_that_ends_the_pipeline_ends_the_producers_wait() {
         let mut ends = pollers.take("ends").expect("it is there");
         loom::explore();
         let seen = thread::spawn(move || poll(&mut ends, 1));
-        let refused = (1..).find_map(|value| producer.publish(|event| event.set(value)).err());
-        assert!(refused.expect("the pipeline closes").failure().is_none());
-        assert!(seen.join().expect("no panic").starts_with(&[1]));
+        let refused = producer.send_until_refused();
+        assert!(refused.failure().is_none());
+        assert!(join(seen).starts_with(&[1]));
         drop(running);
     });
 }
@@ -112,7 +97,6 @@ fn a_poller_that_ends_the_pipeline_ends_the_producers_wait() {
 #[test]
 fn a_drain_ends_a_producers_wait_for_a_poller() {
     check(2, || {
-        loom::stop_exploring();
         let mut builder = builder();
         builder.handle_events_with([Stage::poller("idles", OnDrop::Release)]);
         let built = builder.build().expect("a valid pipeline");
@@ -121,9 +105,9 @@ fn a_drain_ends_a_producers_wait_for_a_poller() {
         let monitor = running.monitor();
         loom::explore();
         let drains = thread::spawn(move || monitor.drain());
-        let published = (1..=3).take_while(|&value| producer.publish(|event| event.set(value)).is_ok());
+        let published = (1..=3).take_while(|&value| producer.try_send(value).is_ok());
         assert!(published.count() <= 2);
-        drains.join().expect("no panic");
+        join(drains);
         drop((producer, idles));
         drop(running);
     });
@@ -134,7 +118,6 @@ fn a_drain_ends_a_producers_wait_for_a_poller() {
 #[test]
 fn a_removed_stage_does_not_hold_back_the_producer() {
     check(1, || {
-        loom::stop_exploring();
         let mut builder = builder();
         builder.handle_events_with([
             Stage::poller("stays", OnDrop::Release),
@@ -146,14 +129,12 @@ fn a_removed_stage_does_not_hold_back_the_producer() {
         let mut stays = pollers.take("stays").expect("it is there");
         loom::explore();
         let removed = thread::spawn(move || stages.remove("leaves").map(drop));
-        for value in 1..=2 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=2);
         assert_eq!(poll(&mut stays, 2), [1, 2]);
-        producer.publish(|event| event.set(3)).expect("it is open");
+        producer.send(3);
         drop(producer);
         assert_eq!(poll(&mut stays, usize::MAX), [3]);
-        removed.join().expect("no panic").expect("it is there");
+        join(removed).expect("it is there");
         loom::stop_exploring();
         running.join().map(drop).expect("no stage fails");
     });
@@ -163,7 +144,6 @@ fn a_removed_stage_does_not_hold_back_the_producer() {
 #[test]
 fn an_idle_stage_can_be_removed() {
     check(2, || {
-        loom::stop_exploring();
         let mut builder = builder();
         builder.handle_events_with([
             Stage::poller("stays", OnDrop::Release),
@@ -184,7 +164,6 @@ fn an_idle_stage_can_be_removed() {
 #[test]
 fn an_added_poller_gets_every_event_from_its_first_sequence_on() {
     check(1, || {
-        loom::stop_exploring();
         let mut builder = builder();
         builder.handle_events_with([Stage::poller("was there", OnDrop::Release)]);
         let built = builder.build().expect("a valid pipeline");
@@ -201,12 +180,10 @@ fn an_added_poller_gets_every_event_from_its_first_sequence_on() {
             Err(_) => (3, vec![]),
         });
         let seen = thread::spawn(move || poll(&mut was_there, usize::MAX));
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!(seen.join().expect("no panic"), [1, 2, 3]);
-        let (from, came) = added.join().expect("no panic");
+        assert_eq!(join(seen), [1, 2, 3]);
+        let (from, came) = join(added);
         assert_eq!(came, [1, 2, 3][from..]);
         drop(running);
     });

@@ -8,9 +8,7 @@
 //! just as it waits for a stage. The wait strategies yield in models that check the order of accesses, and
 //! park in models that check wake-ups.
 
-use std::time::Duration;
-
-use super::{Event, Model, Polled, Running, check, read};
+use super::{Event, FOREVER, Model, Polled, Running, check, join, parks, yields};
 use crate::barrier::{After, AfterPoller, Barrier, Head, PollerGate};
 use crate::memory::RingMemory;
 use crate::poller::{OnDrop, PollError};
@@ -19,17 +17,6 @@ use crate::sync::{Arc, thread};
 use crate::wait::{Blocking, Wait, Waiters, Yielding};
 
 type Y = Yielding;
-
-fn yields() -> Y {
-    Yielding::default()
-}
-
-fn parks() -> Blocking {
-    Blocking::after(0)
-}
-
-/// A timeout that never expires, because time doesn't pass in a model.
-const FOREVER: Duration = Duration::from_secs(1 << 32);
 
 /// Starts a thread that handles one event, if one arrives, and drops the poller.
 fn polls_one<P, B, W, const STAGES: usize>(mut poller: Polled<P, B, W, STAGES>) -> Running
@@ -71,11 +58,9 @@ fn nobody_else<W: Wait + Clone + 'static, F: Waiters>(wait: &W) {
     let model = Model::<_, 1>::single();
     let mut producer = model.producer::<PollerGate<0>, F, _>(wait.clone());
     let seen = polls_one(model.poller::<Head, F, _>(0, wait.clone(), OnDrop::Release));
-    for value in 1..=4 {
-        producer.publish(|event| event.set(value)).expect("it is open");
-    }
+    producer.send_each(1..=4);
     drop(producer);
-    assert_eq!(read(seen), [1]);
+    assert_eq!(join(seen), [1]);
     model.ends_well();
 }
 
@@ -98,11 +83,9 @@ fn a_producer_waits_for_the_stage_beside_a_released_poller() {
         let mut producer = model.yielding::<(After<0>, PollerGate<1>)>();
         let stage = model.reads::<Head, Y>(0, yields());
         let seen = polls_one(model.poller::<Head, Y, _>(1, yields(), OnDrop::Release));
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!((read(stage), read(seen)), (vec![1, 2, 3], vec![1]));
+        assert_eq!((join(stage), join(seen)), (vec![1, 2, 3], vec![1]));
         model.ends_well();
     });
 }
@@ -117,14 +100,10 @@ fn producers_without_stages_do_not_write_to_the_same_slot() {
         drop(model.poller::<Head, Y, _>(0, yields(), OnDrop::Release));
         let mut second = first.clone();
         let other = thread::spawn(move || {
-            for value in 1..=2 {
-                second.publish(|event| event.set(value)).expect("it is open");
-            }
+            second.send_each(1..=2);
         });
-        for value in 3..=4 {
-            first.publish(|event| event.set(value)).expect("it is open");
-        }
-        other.join().expect("no panic");
+        first.send_each(3..=4);
+        join(other);
         model.ends_well();
     });
 }
@@ -138,19 +117,17 @@ fn the_known_published_sequence_never_decreases() {
         let mut first = model.producer::<PollerGate<0>, Blocking, _>(parks());
         drop(model.poller::<Head, Blocking, _>(0, parks(), OnDrop::Release));
         let mut second = first.clone();
-        first.publish(|event| event.set(1)).expect("it is open");
+        first.send(1);
         let other = thread::spawn(move || {
             let mut claim = second.claim(1).expect("it is open");
             claim[0].set(2);
             thread::yield_now();
             claim.publish();
-            for value in 3..=4 {
-                second.publish(|event| event.set(value)).expect("it is open");
-            }
+            second.send_each(3..=4);
         });
         thread::yield_now();
-        first.publish(|event| event.set(5)).expect("it is open");
-        other.join().expect("no panic");
+        first.send(5);
+        join(other);
         model.ends_well();
     });
 }
@@ -164,12 +141,10 @@ fn try_publish_succeeds_while_a_slot_is_free() {
         let mut first = model.yielding::<PollerGate<0>>();
         drop(model.poller::<Head, Y, _>(0, yields(), OnDrop::Release));
         let mut second = first.clone();
-        for value in 1..=2 {
-            first.publish(|event| event.set(value)).expect("it is open");
-        }
-        let other = thread::spawn(move || second.publish(|event| event.set(3)).map(drop));
+        first.send_each(1..=2);
+        let other = thread::spawn(move || second.try_send(3).map(drop));
         first.try_publish(|event| event.set(4)).expect("there is room");
-        other.join().expect("no panic").expect("it is open");
+        join(other).expect("it is open");
         model.ends_well();
     });
 }
@@ -186,14 +161,12 @@ fn a_producer_without_stages_waits_for_another_producers_claim() {
         let mut claim = first.claim(1).expect("it is open");
         let released = thread::spawn(move || drop(poller));
         let other = thread::spawn(move || {
-            for value in 2..=3 {
-                second.publish(|event| event.set(value)).expect("it is open");
-            }
+            second.send_each(2..=3);
         });
         claim[0].set(1);
         claim.publish();
-        other.join().expect("no panic");
-        released.join().expect("no panic");
+        join(other);
+        join(released);
         model.ends_well();
     });
 }
@@ -204,11 +177,9 @@ fn behind<W: Wait + Clone + 'static, F: Waiters>(wait: &W) {
     let mut producer = model.producer::<After<1>, F, _>(wait.clone());
     let seen = polls_one(model.poller::<Head, F, _>(0, wait.clone(), OnDrop::Release));
     let behind = model.rewrites::<AfterPoller<0, Head>, F>(1, wait.clone());
-    for value in 1..=2 {
-        producer.publish(|event| event.set(value)).expect("it is open");
-    }
+    producer.send_each(1..=2);
     drop(producer);
-    assert_eq!((read(seen), read(behind)), (vec![1], vec![1, 2]));
+    assert_eq!((join(seen), join(behind)), (vec![1], vec![1, 2]));
     model.ends_well();
 }
 
@@ -232,12 +203,10 @@ fn stages_after_a_released_poller_wait_for_the_stage_before_it() {
         let before = model.writes::<Head, Y>(0, yields());
         let seen = polls_one(model.poller::<After<0>, Y, _>(1, yields(), OnDrop::Release));
         let behind = model.rewrites::<AfterPoller<1, After<0>>, Y>(2, yields());
-        for value in 1..=2 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=2);
         drop(producer);
-        before.join().expect("no panic");
-        assert_eq!((read(seen), read(behind)), (vec![10], vec![10, 20]));
+        join(before);
+        assert_eq!((join(seen), join(behind)), (vec![10], vec![10, 20]));
         model.ends_well();
     });
 }
@@ -251,12 +220,10 @@ fn a_producer_waits_for_the_stage_before_a_released_poller() {
         let mut producer = model.yielding::<AfterPoller<1, After<0>>>();
         let before = model.writes::<Head, Y>(0, yields());
         let seen = polls_one(model.poller::<After<0>, Y, _>(1, yields(), OnDrop::Release));
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        producer.send_each(1..=3);
         drop(producer);
-        before.join().expect("no panic");
-        assert_eq!(read(seen), [10]);
+        join(before);
+        assert_eq!(join(seen), [10]);
         model.ends_well();
     });
 }
@@ -270,12 +237,12 @@ fn stages_after_a_released_poller_omit_gaps() {
         let mut producer = model.yielding::<After<1>>();
         let seen = polls_one(model.poller::<Head, Y, _>(0, yields(), OnDrop::Release));
         let behind = model.rewrites::<AfterPoller<0, Head>, Y>(1, yields());
-        producer.publish(|event| event.set(1)).expect("it is open");
+        producer.send(1);
         let mut claim = producer.claim(1).expect("it is open");
         claim[0].set(66);
         claim.abort();
         drop(producer);
-        assert_eq!((read(seen), read(behind)), (vec![1], vec![1]));
+        assert_eq!((join(seen), join(behind)), (vec![1], vec![1]));
         model.ends_well();
     });
 }
@@ -289,9 +256,9 @@ fn a_poller_that_ends_the_pipeline_ends_later_stages_and_the_producer() {
         let mut producer = model.producer::<After<1>, Blocking, _>(parks());
         let seen = polls_one(model.poller::<Head, Blocking, _>(0, parks(), OnDrop::End));
         let behind = model.rewrites::<After<0>, Blocking>(1, parks());
-        let refused = (1..).find_map(|value| producer.publish(|event| event.set(value)).err());
-        assert!(refused.expect("the pipeline closes").failure().is_none());
-        assert_eq!((read(seen), read(behind)), (vec![1], vec![1]));
+        let refused = producer.send_until_refused();
+        assert!(refused.failure().is_none());
+        assert_eq!((join(seen), join(behind)), (vec![1], vec![1]));
         drop(producer);
         model.ends_well();
     });

@@ -8,7 +8,7 @@
 
 use disruptor_topology::Topology;
 
-use super::{Event, RING, STAGES, check};
+use super::{Event, RING, STAGES, check, join, yields};
 use crate::Sequence;
 use crate::barrier::{After, Barrier, Head};
 use crate::memory::end::stage_ended;
@@ -51,7 +51,7 @@ impl<P: Publication + 'static> Ending<P> {
 
     fn producer<G: Barrier<Memoried<P>> + Default>(&self) -> Producer<(Memoried<P>, G, Yielding, Yielding)> {
         // SAFETY: the only stage is the gate, and each model calls this once.
-        unsafe { Producer::new(Arc::clone(&self.memory), G::default(), Yielding::default()) }
+        unsafe { Producer::new(Arc::clone(&self.memory), G::default(), yields()) }
     }
 
     /// Starts the thread of a stage as a pipeline does. With `fails` the handler fails at the first event.
@@ -63,7 +63,7 @@ impl<P: Publication + 'static> Ending<P> {
                 assert!(event.0.get() > 0);
                 if fails { Err("it is told to") } else { Ok(()) }
             };
-            let mut stage = Stage::new(ByRef::new(given(handler))).wait(Yielding::default());
+            let mut stage = Stage::new(ByRef::new(given(handler))).wait(yields());
             // SAFETY: only this stage has the word, and its barrier is the cursor.
             unsafe {
                 let at = At { name: "a", word: 0 };
@@ -101,8 +101,8 @@ fn events_of_a_single_producer_are_dropped_when_a_drain_ends_the_stage() {
                 event.0.set(value);
             });
         }
-        closer.join().expect("no panic");
-        stage.join().expect("no panic");
+        join(closer);
+        join(stage);
         assert_eq!(ending.dropped(), written);
         drop(producer);
         assert_eq!(ending.dropped(), RING as u64);
@@ -124,8 +124,8 @@ fn events_of_several_producers_are_dropped_when_the_stage_fails() {
         for value in 1..=2 {
             let _ = first.publish(|event| event.0.set(value));
         }
-        let second = other.join().expect("no panic");
-        stage.join().expect("no panic");
+        let second = join(other);
+        join(stage);
         assert_eq!(ending.dropped(), RING as u64);
         drop((first, second));
         assert_eq!(ending.dropped(), RING as u64);
@@ -138,7 +138,7 @@ fn events_are_not_dropped_while_a_poller_may_read_them() {
         let ending = Ending::<Single>::new();
         let mut producer = ending.producer::<After<0>>();
         let memory = Arc::clone(&ending.memory);
-        let waits = (Yielding::default(), Wake::Never);
+        let waits = (yields(), Wake::Never);
         // SAFETY: only this poller has the word, and its barrier is the cursor.
         let mut poller =
             unsafe { Poller::new(memory, 0, Head::default(), waits, WholeEvent, OnDrop::Release) };
@@ -152,8 +152,8 @@ fn events_are_not_dropped_while_a_poller_may_read_them() {
             late = true;
             event.0.set(2);
         });
-        closer.join().expect("no panic");
-        polls.join().expect("no panic");
+        join(closer);
+        join(polls);
         assert_eq!(ending.dropped(), 1 + u64::from(late));
     });
 }
@@ -166,8 +166,8 @@ fn accepted_events_are_handled<P: Publication + 'static>() {
         let (stage, closer) = (ending.stage(false), ending.closer());
         let accepted = (1..=2).take_while(|&value| producer.publish(|event| event.0.set(value)).is_ok());
         let accepted = accepted.count() as i64;
-        closer.join().expect("no panic");
-        stage.join().expect("no panic");
+        join(closer);
+        join(stage);
         let handled = progress::count(ending.memory.stage(0).word.load(Ordering::Relaxed));
         assert_eq!(accepted, handled);
     });

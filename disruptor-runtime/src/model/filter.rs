@@ -6,14 +6,9 @@
 //! too many interleavings. The wait strategies yield instead of parking. Parking uses fences, which could
 //! hide a missing ordering on the progress words.
 
-use super::{Event, Model, check, read, run_stage};
+use super::{Event, Model, check, join, run_stage, yields};
 use crate::barrier::{After, Head};
-use crate::wait::Yielding;
 use crate::{Filter, Sequence};
-
-fn yields() -> Yielding {
-    Yielding::default()
-}
 
 /// Passes all events except this one.
 fn all_but(withheld: u64) -> impl FnMut(u64) -> Filter + Send {
@@ -28,11 +23,9 @@ fn the_next_stage_does_not_see_withheld_events() {
             let mut producer = model.yielding::<After<1>>();
             let filter = model.handles::<Head, (), _>(0, yields(), all_but(withheld));
             let behind = model.reads::<After<0>, ()>(1, yields());
-            for value in 1..=2 {
-                producer.publish(|event| event.set(value)).expect("it is open");
-            }
+            producer.send_each(1..=2);
             drop(producer);
-            assert_eq!((read(filter), read(behind)), (vec![1, 2], vec![seen]));
+            assert_eq!((join(filter), join(behind)), (vec![1, 2], vec![seen]));
             model.ends_well();
         });
     }
@@ -47,14 +40,12 @@ fn a_stage_after_the_next_one_does_not_see_withheld_events() {
         let mut producer = model.yielding::<After<2>>();
         let between = model.reads::<After<0>, ()>(1, yields());
         let behind = model.reads::<After<1>, ()>(2, yields());
-        let both =
-            producer.publish_batch(2, |events| events.zip(1..).for_each(|(event, value)| event.set(value)));
-        both.expect("it is open");
+        producer.send_pair(1);
         drop(producer);
         let mut filter = all_but(1);
         let handler = move |event: &Event, _: Sequence, _: bool| filter(event.get());
         run_stage::<_, Head, (), _>(&*model.0, 0, handler, yields());
-        assert_eq!((read(between), read(behind)), (vec![2], vec![2]));
+        assert_eq!((join(between), join(behind)), (vec![2], vec![2]));
         model.ends_well();
     });
 }

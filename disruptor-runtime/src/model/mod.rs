@@ -28,23 +28,29 @@ mod tap;
 mod tasks;
 mod writers;
 
+use std::ops::{Range, RangeInclusive};
+use std::time::Duration;
+
 use disruptor_topology::{Producers, StageRow, Topology};
 use loom::cell;
 
-use crate::Sequence;
 use crate::barrier::Barrier;
 use crate::failure::Failure;
 use crate::memory::{AnyMemory, Memory, RingMemory};
 use crate::placement::HugePages;
 use crate::poller::{OnDrop, Poller, WholeEvent};
-use crate::producer::Producer;
+use crate::producer::{Producer, ProducerTypes};
 use crate::publication::{Multi, Publication, Single};
 use crate::stage::{At, ByMut, ByRef, HandleMut, Handler, Stage, event, given, ring, run};
 use crate::sync::{Arc, Ordering, Tally, thread};
-use crate::wait::{Wait, Waiters, Yielding};
+use crate::wait::{Blocking, Wait, Waiters, Yielding};
+use crate::{Closed, Sequence};
 
 /// The number of slots in every model's ring. This is the smallest size at which a batch can wrap around.
 const RING: usize = 2;
+
+/// A timeout that never expires, because time doesn't pass in a model.
+const FOREVER: Duration = Duration::from_secs(1 << 32);
 
 /// Runs a model in every interleaving of its threads with at most this many preemptions (switches away from a
 /// thread that could have continued). `LOOM_MAX_PREEMPTIONS` overrides the number.
@@ -63,7 +69,7 @@ fn check(preemptions: usize, model: impl Fn() + Sync + Send + 'static) {
 
 /// An event of the models.
 #[derive(Debug, Default)]
-pub(super) struct Event(cell::UnsafeCell<u64>);
+pub struct Event(cell::UnsafeCell<u64>);
 
 // SAFETY: loom fails a model in which two threads access the value at the same time and one of them writes.
 unsafe impl Sync for Event {}
@@ -142,7 +148,7 @@ impl<P: Publication + 'static, const STAGES: usize> Model<P, STAGES> {
     where
         G: Barrier<RingMemory<Event, P, RING, STAGES>> + Default,
     {
-        self.producer(Yielding::default())
+        self.producer(yields())
     }
 
     /// Starts a stage that records the values of its events. It waits for `B`, and `F` lists the wait
@@ -244,7 +250,40 @@ where
     unsafe { run::<M, B, F, _, _, _, ()>(memory, at, &mut stage, &mut (), B::default()) };
 }
 
-/// Waits for a thread to end, and returns what it has read.
-fn read(stage: Running) -> Vec<u64> {
-    stage.join().expect("no panic")
+/// Waits for a thread to end. A stage returns the values that it has read.
+fn join<T>(thread: thread::JoinHandle<T>) -> T {
+    thread.join().expect("no panic")
+}
+
+fn yields() -> Yielding {
+    Yielding::default()
+}
+
+/// Parks at the first empty poll.
+fn parks() -> Blocking {
+    Blocking::after(0)
+}
+
+impl<Types: ProducerTypes<Event = Event>> Producer<Types> {
+    fn try_send(&mut self, value: u64) -> Result<Sequence, Closed> {
+        self.publish(|event| event.set(value))
+    }
+
+    fn send(&mut self, value: u64) -> Sequence {
+        self.try_send(value).expect("it is open")
+    }
+
+    fn send_each(&mut self, values: RangeInclusive<u64>) {
+        values.for_each(|value| _ = self.send(value));
+    }
+
+    /// Publishes `first` and the next value as one batch.
+    fn send_pair(&mut self, first: u64) -> Range<Sequence> {
+        self.publish_batch(2, |events| events.zip(first..).for_each(|(event, value)| event.set(value)))
+            .expect("it is open")
+    }
+
+    fn send_until_refused(&mut self) -> Closed {
+        (1..).find_map(|value| self.try_send(value).err()).expect("the pipeline closes")
+    }
 }

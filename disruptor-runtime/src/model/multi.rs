@@ -4,11 +4,11 @@
 //! overlap and can be published out of order. The third event reuses a slot. Two of the models have different
 //! bounds. All threads use a yielding wait strategy.
 
-use super::{Model, check, read};
+use super::{Model, check, join, parks, yields};
 use crate::barrier::{After, Head};
 use crate::publication::{Multi, Publication};
 use crate::sync::{Arc, AtomicI64, AtomicU32, Ordering, thread};
-use crate::wait::{Blocking, Yielding};
+use crate::wait::Blocking;
 
 #[test]
 fn claims_do_not_overlap_and_each_event_is_handled_once() {
@@ -16,12 +16,12 @@ fn claims_do_not_overlap_and_each_event_is_handled_once() {
         let model = Model::<_, 1>::multi();
         let mut first = model.yielding::<After<0>>();
         let mut second = first.clone();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
-        let other = thread::spawn(move || second.publish(|event| event.set(10)).expect("it is open"));
-        let own = [1, 2].map(|value| first.publish(|event| event.set(value)).expect("it is open"));
+        let stage = model.reads::<Head, ()>(0, yields());
+        let other = thread::spawn(move || second.send(10));
+        let own = [1, 2].map(|value| first.send(value));
         drop(first);
-        let theirs = other.join().expect("no panic");
-        let seen = read(stage);
+        let theirs = join(other);
+        let seen = join(stage);
         assert_eq!(seen.len(), 3);
         assert_eq!([seen[own[0] as usize], seen[own[1] as usize], seen[theirs as usize]], [1, 2, 10]);
         model.ends_well();
@@ -35,15 +35,15 @@ fn a_refused_try_publish_leaves_no_gap() {
         let model = Model::<_, 1>::multi();
         let mut first = model.yielding::<After<0>>();
         let mut second = first.clone();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
+        let stage = model.reads::<Head, ()>(0, yields());
         let other = thread::spawn(move || second.try_publish(|event| event.set(10)).is_ok());
         let mut published: usize = 0;
         for value in 1..=2 {
             published += usize::from(first.try_publish(|event| event.set(value)).is_ok());
         }
         drop(first);
-        published += usize::from(other.join().expect("no panic"));
-        assert_eq!(read(stage).len(), published);
+        published += usize::from(join(other));
+        assert_eq!(join(stage).len(), published);
         model.ends_well();
     });
 }
@@ -54,18 +54,14 @@ fn a_refused_try_publish_leaves_no_gap() {
 fn a_batch_is_visible_when_all_its_slots_are_stamped() {
     check(2, || {
         let model = Model::<_, 1>::multi();
-        let mut first = model.producer::<After<0>, (), _>(Blocking::after(0));
+        let mut first = model.producer::<After<0>, (), _>(parks());
         let mut second = first.clone();
-        let stage = model.reads::<Head, Blocking>(0, Yielding::default());
-        let both = thread::spawn(move || {
-            let both =
-                second.publish_batch(2, |batch| batch.zip(10..).for_each(|(event, value)| event.set(value)));
-            both.expect("it is open")
-        });
-        let own = [1, 2].map(|value| first.publish(|event| event.set(value)).expect("it is open"));
+        let stage = model.reads::<Head, Blocking>(0, yields());
+        let both = thread::spawn(move || second.send_pair(10));
+        let own = [1, 2].map(|value| first.send(value));
         drop(first);
-        let theirs = both.join().expect("no panic");
-        let seen = read(stage);
+        let theirs = join(both);
+        let seen = join(stage);
         assert_eq!(seen.len(), 4);
         assert_eq!(own.map(|sequence| seen[sequence as usize]), [1, 2]);
         assert_eq!(seen[theirs.start as usize..theirs.end as usize], [10, 11]);
@@ -107,7 +103,7 @@ fn a_stage_that_begins_in_the_middle_of_a_batch_finds_the_rest() {
         for event in &events[..found as usize] {
             assert_ne!(event.load(Ordering::Relaxed), 0);
         }
-        producer.join().expect("no panic");
-        first.join().expect("no panic");
+        join(producer);
+        join(first);
     });
 }

@@ -4,7 +4,7 @@
 //! Bounds: a ring of two slots, three events, and one stage that releases every event immediately. Either the
 //! producer or a writing stage waits for that stage.
 
-use super::{Model, check, read};
+use super::{Model, check, join, yields};
 use crate::barrier::{After, Head};
 use crate::stage::Release;
 use crate::wait::Yielding;
@@ -14,12 +14,10 @@ fn a_producer_can_reuse_a_released_slot_during_the_batch() {
     check(3, || {
         let model = Model::<_, 1>::single();
         let mut producer = model.yielding::<After<0>>();
-        let stage = model.handles::<Head, (), _>(0, Yielding::default(), |_| Release::Now);
-        for value in 1..=3 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        let stage = model.handles::<Head, (), _>(0, yields(), |_| Release::Now);
+        producer.send_each(1..=3);
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -29,14 +27,12 @@ fn a_later_stage_can_write_to_released_events() {
     check(2, || {
         let model = Model::<_, 2>::single();
         let mut producer = model.yielding::<After<1>>();
-        let releases = model.handles::<Head, Yielding, _>(0, Yielding::default(), |_| Release::Now);
-        let behind = model.writes::<After<0>, ()>(1, Yielding::default());
-        producer
-            .publish_batch(2, |events| events.zip(1..).for_each(|(event, value)| event.set(value)))
-            .expect("open");
+        let releases = model.handles::<Head, Yielding, _>(0, yields(), |_| Release::Now);
+        let behind = model.writes::<After<0>, ()>(1, yields());
+        producer.send_pair(1);
         drop(producer);
-        behind.join().expect("no panic");
-        assert_eq!(read(releases), [1, 2]);
+        join(behind);
+        assert_eq!(join(releases), [1, 2]);
         model.ends_well();
     });
 }

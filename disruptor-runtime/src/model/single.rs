@@ -5,23 +5,22 @@
 //! based on its cached limit. A fifth event would behave like the third. The wait strategies yield instead of
 //! parking, because the fences used in parking could hide a missing ordering on the progress words.
 
-use super::{Model, check, read};
+use super::{Model, check, join, yields};
 use crate::Batch;
 use crate::barrier::{After, Head};
-use crate::wait::Yielding;
 
 #[test]
 fn no_event_is_lost_doubled_or_overwritten() {
     check(3, || {
         let model = Model::<_, 1>::single();
         let mut producer = model.yielding::<After<0>>();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
+        let stage = model.reads::<Head, ()>(0, yields());
         for value in 1..=4 {
-            let sequence = producer.publish(|event| event.set(value)).expect("it is open");
+            let sequence = producer.send(value);
             assert_eq!(sequence, value as i64 - 1);
         }
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3, 4]);
+        assert_eq!(join(stage), [1, 2, 3, 4]);
         model.ends_well();
     });
 }
@@ -32,16 +31,11 @@ fn a_batch_is_published_as_a_whole() {
     check(3, || {
         let model = Model::<_, 1>::single();
         let mut producer = model.yielding::<After<0>>();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
-        producer.publish(|event| event.set(1)).expect("it is open");
-        let batch = producer.publish_batch(2, |events| {
-            for (event, value) in events.zip(2..) {
-                event.set(value);
-            }
-        });
-        assert_eq!(batch.expect("it is open"), 1..3);
+        let stage = model.reads::<Head, ()>(0, yields());
+        producer.send(1);
+        assert_eq!(producer.send_pair(2), 1..3);
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -52,14 +46,14 @@ fn try_publish_succeeds_once_the_stage_has_freed_a_slot() {
     check(3, || {
         let model = Model::<_, 1>::single();
         let mut producer = model.yielding::<After<0>>();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
+        let stage = model.reads::<Head, ()>(0, yields());
         for value in 1..=4 {
             while producer.try_publish(|event| event.set(value)).is_err() {
                 loom::thread::yield_now();
             }
         }
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3, 4]);
+        assert_eq!(join(stage), [1, 2, 3, 4]);
         model.ends_well();
     });
 }
@@ -82,11 +76,11 @@ fn each_by<const STRETCH: usize>() {
     check(3, || {
         let model = Model::<_, 1>::single();
         let mut producer = model.yielding::<After<0>>();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
+        let stage = model.reads::<Head, ()>(0, yields());
         let write = |event: &mut super::Event, index: usize| event.set(index as u64 + 1);
         producer.publish_each_by::<STRETCH>(4, write).expect("it is open");
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3, 4]);
+        assert_eq!(join(stage), [1, 2, 3, 4]);
         model.ends_well();
     });
 }
@@ -109,13 +103,13 @@ fn batches_by<const AT_ONCE: usize>() {
     check(3, || {
         let model = Model::<_, 1>::single();
         let mut producer = model.yielding::<After<0>>();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
+        let stage = model.reads::<Head, ()>(0, yields());
         let write = |batch: Batch<'_, super::Event>, first: usize| {
             batch.zip(first..).for_each(|(event, index)| event.set(index as u64 + 1));
         };
         producer.publish_batches_by::<AT_ONCE>(4, 1, 1, write).expect("it is open");
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3, 4]);
+        assert_eq!(join(stage), [1, 2, 3, 4]);
         model.ends_well();
     });
 }

@@ -4,16 +4,12 @@
 //! events, and one thread that ends the pipeline. The wait strategies park, so that loom detects a shutdown
 //! that fails to wake a thread. Models that check only the order of accesses don't park.
 
-use super::{Model, check, read};
+use super::{Model, check, join, parks, yields};
 use crate::barrier::{After, Head};
 use crate::memory::{AnyMemory, Memory};
 use crate::publication::Publication;
 use crate::sync::{Arc, thread};
-use crate::wait::{Blocking, Yielding};
-
-fn parks() -> Blocking {
-    Blocking::after(0)
-}
+use crate::wait::Blocking;
 
 /// The stage must end after the drain, although the producer hasn't been dropped.
 #[test]
@@ -21,13 +17,11 @@ fn events_published_before_a_drain_are_handled() {
     check(3, || {
         let model = Model::<_, 1>::single();
         let mut producer = model.yielding::<After<0>>();
-        let stage = model.reads::<Head, ()>(0, Yielding::default());
-        for value in 1..=2 {
-            producer.publish(|event| event.set(value)).expect("it is open");
-        }
+        let stage = model.reads::<Head, ()>(0, yields());
+        producer.send_each(1..=2);
         model.0.close();
-        assert!(producer.publish(|event| event.set(3)).is_err());
-        assert_eq!(read(stage), [1, 2]);
+        assert!(producer.try_send(3).is_err());
+        assert_eq!(join(stage), [1, 2]);
         model.ends_well();
     });
 }
@@ -42,12 +36,12 @@ fn a_drain_ends_the_wait_of_a_producer() {
         let stage = model.reads::<Head, Blocking>(0, parks());
         let memory = Arc::clone(&model.0);
         let closer = thread::spawn(move || memory.close());
-        let published = (1..=3).take_while(|&value| producer.publish(|event| event.set(value)).is_ok());
+        let published = (1..=3).take_while(|&value| producer.try_send(value).is_ok());
         let published: Vec<u64> = published.collect();
-        closer.join().expect("no panic");
+        join(closer);
         assert!(model.0.head().is_closed());
-        assert!(producer.publish(|event| event.set(4)).is_err());
-        let seen = read(stage);
+        assert!(producer.try_send(4).is_err());
+        let seen = join(stage);
         // The stage may miss an event that is published concurrently with the close, so it only has to see a
         // prefix of the published events.
         assert!(published.starts_with(&seen), "{seen:?} {published:?}");
@@ -63,15 +57,15 @@ fn a_drain_handles_the_granted_claims_of_several_producers() {
         let mut first = model.producer::<After<0>, Blocking, _>(parks());
         let mut second = first.clone();
         let stage = model.reads::<Head, Blocking>(0, parks());
-        let other = thread::spawn(move || second.publish(|event| event.set(10)).is_ok());
-        let own = first.publish(|event| event.set(1)).is_ok();
+        let other = thread::spawn(move || second.try_send(10).is_ok());
+        let own = first.try_send(1).is_ok();
         model.0.close();
-        assert!(first.publish(|event| event.set(2)).is_err());
-        let theirs = other.join().expect("no panic");
+        assert!(first.try_send(2).is_err());
+        let theirs = join(other);
         let mut expected: Vec<u64> = Vec::new();
         expected.extend(own.then_some(1));
         expected.extend(theirs.then_some(10));
-        let mut seen = read(stage);
+        let mut seen = join(stage);
         seen.sort_unstable();
         assert_eq!(seen, expected);
         model.ends_well();
@@ -86,7 +80,7 @@ fn halted<P: Publication + 'static>(model: &Model<P, 1>) {
     let halter = thread::spawn(move || memory.halt());
     let mut published = Vec::new();
     for value in 1..=3 {
-        match producer.publish(|event| event.set(value)) {
+        match producer.try_send(value) {
             Ok(_) => published.push(value),
             Err(closed) => {
                 assert!(closed.is_halted(), "{closed}");
@@ -94,8 +88,8 @@ fn halted<P: Publication + 'static>(model: &Model<P, 1>) {
             }
         }
     }
-    halter.join().expect("no panic");
-    assert!(published.starts_with(&read(stage)));
+    join(halter);
+    assert!(published.starts_with(&join(stage)));
     model.ends_well();
 }
 

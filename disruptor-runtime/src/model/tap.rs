@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{RING, check};
+use super::{RING, check, join};
 use crate::Sequence;
 use crate::sync::{Arc, AtomicU64, thread};
 use crate::tap::{Copies, Held, TapReader, TapWords, TapWriter};
@@ -68,7 +68,7 @@ fn a_lossy_observer_gets_whole_copies_and_the_number_of_the_others() {
         let observer = thread::spawn(move || there.read(reader, 3));
         tap.write(&mut TapWriter::default(), 0..3);
         let mut next = 0;
-        for (sequence, missed) in observer.join().expect("no panic") {
+        for (sequence, missed) in join(observer) {
             assert_eq!(sequence, next + missed as i64);
             next = sequence + 1;
         }
@@ -86,7 +86,7 @@ fn a_lossless_observer_that_joins_at_any_time_misses_nothing() {
         });
         tap.write(&mut writer, 2..3);
         tap.write(&mut writer, 3..4);
-        let seen = observer.join().expect("no panic");
+        let seen = join(observer);
         assert_eq!(seen, Vec::from_iter((seen[0].0..4).map(|sequence| (sequence, 0))));
     });
 }

@@ -6,7 +6,7 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Wake, Waker};
 
-use super::{Model, check, read};
+use super::{Model, check, join, parks};
 use crate::barrier::{After, Head};
 use crate::sync::{Arc, Condvar, Mutex, PoisonError, lock};
 use crate::wait::Blocking;
@@ -42,13 +42,13 @@ fn block_on<F: Future>(future: F) -> F::Output {
 fn a_publishing_task_is_woken_when_a_slot_is_free() {
     check(2, || {
         let model = Model::<_, 1>::single();
-        let mut producer = model.producer::<After<0>, Blocking, _>(Blocking::after(0));
-        let stage = model.reads::<Head, Blocking>(0, Blocking::after(0));
+        let mut producer = model.producer::<After<0>, Blocking, _>(parks());
+        let stage = model.reads::<Head, Blocking>(0, parks());
         for value in 1..=3 {
             block_on(producer.publish_async(|event| event.set(value))).expect("it is open");
         }
         drop(producer);
-        assert_eq!(read(stage), [1, 2, 3]);
+        assert_eq!(join(stage), [1, 2, 3]);
         model.ends_well();
     });
 }
@@ -58,11 +58,11 @@ fn a_publishing_task_is_woken_when_a_slot_is_free() {
 fn a_publishing_task_is_woken_when_the_pipeline_ends() {
     check(2, || {
         let model = Model::<_, 1>::single();
-        let mut producer = model.producer::<After<0>, Blocking, _>(Blocking::after(0));
-        let stage = model.handles::<Head, Blocking, _>(0, Blocking::after(0), |_| Err::<(), _>("always"));
+        let mut producer = model.producer::<After<0>, Blocking, _>(parks());
+        let stage = model.handles::<Head, Blocking, _>(0, parks(), |_| Err::<(), _>("always"));
         let refused =
             (1..).find_map(|value| block_on(producer.publish_async(|event| event.set(value))).err());
         assert!(refused.expect("the pipeline closes").failure().is_some());
-        assert_eq!(read(stage).len(), 1);
+        assert_eq!(join(stage).len(), 1);
     });
 }
