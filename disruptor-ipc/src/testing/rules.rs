@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use disruptor_runtime::Sequence;
 
 use super::schedule::{Mode, PRODUCER};
-use super::trace::{Entry, Event, RingState, Trace};
+use super::trace::{Entry, Event, Trace};
 
 /// An invariant of a ring and its processes, which is checked on the trace of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,12 +92,13 @@ fn same_cursor(ring: &[Entry], mode: Mode) -> Result<(), String> {
 }
 
 fn states_move_forward(ring: &[Entry]) -> Result<(), String> {
-    let mut states: BTreeMap<&str, RingState> = BTreeMap::new();
+    let mut states = BTreeMap::new();
     for entry in ring {
         let Event::Sees { state, .. } = entry.event else { continue };
-        match states.insert(&entry.process, state) {
-            Some(before) if before > state => return Err(format!("{entry}, after it was {before:?}")),
-            _ => {}
+        if let Some(before) = states.insert(&entry.process, state)
+            && before > state
+        {
+            return Err(format!("{entry}, after it was {before:?}"));
         }
     }
     Ok(())
@@ -131,10 +132,7 @@ fn below(next: &mut Sequence, first: Sequence, end: Sequence) -> Option<Sequence
 }
 
 fn no_endless_wait(ring: &[Entry]) -> Result<(), String> {
-    match ring.iter().find(|entry| entry.event == Event::Hung) {
-        Some(entry) => Err(entry.to_string()),
-        None => Ok(()),
-    }
+    ring.iter().find(|entry| entry.event == Event::Hung).map_or(Ok(()), |entry| Err(entry.to_string()))
 }
 
 fn nothing_lost(ring: &[Entry], slots: usize) -> Result<(), String> {

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
+use super::FaultTest;
 use super::error::Error;
 use super::process::Order;
-use super::processes::{End, NAME, Process, Program};
+use super::processes::{End, NAME, Process};
 use super::schedule::{Condition, Mode, PRODUCER, Schedule, Step};
 use super::trace::{Entry, Event, Trace};
 use crate::declaration::upstreams;
@@ -19,19 +20,16 @@ use crate::{Options, Ring, Status};
 /// The maximum delay between two polls of the processes.
 const MAX_SLEEP: Duration = Duration::from_millis(1);
 
-/// What a run needs to know of its test.
-pub(super) struct Setup<'a> {
-    pub(super) program: &'a Program,
-    pub(super) processes: Vec<&'a str>,
-    pub(super) patience: Duration,
-}
-
 /// Runs the steps in real processes, and returns what has happened.
-pub(super) fn record(test: &Setup<'_>, schedule: &Schedule) -> Result<Trace, Error> {
+pub(super) fn record(test: &FaultTest, schedule: &Schedule) -> Result<Trace, Error> {
     // A ring needs an in-memory file system.
     let folder = scratch(crate::options::DEFAULT_DIRECTORY.as_ref());
     fs::create_dir(&folder).map_err(Error::system("create a folder for the processes"))?;
-    let members = test.processes.iter().copied().map(Member::new).collect();
+    let members = test
+        .processes()
+        .into_iter()
+        .map(|name| Member { name: name.to_owned(), ..Member::default() })
+        .collect();
     let mut run = Run {
         test,
         options: Options::new(NAME).folder(&folder),
@@ -43,12 +41,13 @@ pub(super) fn record(test: &Setup<'_>, schedule: &Schedule) -> Result<Trace, Err
     };
     for (at, step) in schedule.steps.iter().enumerate() {
         run.at = at;
-        if run.step(step)? == Outcome::Hung {
-            break;
+        match run.step(step) {
+            Ok(()) => {}
+            Err(Halt::Hung) => break,
+            Err(Halt::Failed(error)) => return Err(error),
         }
     }
-    let (slots, entries) = (run.trace.slots, std::mem::take(&mut run.trace.entries));
-    Ok(Trace { schedule: schedule.clone(), slots, entries })
+    Ok(run.trace.clone())
 }
 
 /// Returns a path that no other test uses.
@@ -60,6 +59,7 @@ pub(super) fn scratch(base: &std::path::Path) -> PathBuf {
 }
 
 /// The producer or a stage, with its process if it has one.
+#[derive(Default)]
 struct Member {
     name: String,
     lives: u32,
@@ -69,25 +69,27 @@ struct Member {
 }
 
 impl Member {
-    fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), lives: 0, process: None, events: Vec::new() }
-    }
-
     fn did(&mut self, event: Event) {
         let life = self.process.as_ref().map_or(self.lives, |process| process.life);
         self.events.push((life, event));
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Outcome {
-    Done,
-    /// No process has made progress within the timeout.
+/// Why a run ends before its last step.
+enum Halt {
+    /// No process has made progress within the timeout. The trace says so.
     Hung,
+    Failed(Error),
+}
+
+impl From<Error> for Halt {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
 }
 
 struct Run<'a> {
-    test: &'a Setup<'a>,
+    test: &'a FaultTest,
     options: Options,
     folder: PathBuf,
     members: Vec<Member>,
@@ -103,7 +105,7 @@ impl Run<'_> {
         self.trace.schedule.mode == Mode::Free
     }
 
-    fn step(&mut self, step: &Step) -> Result<Outcome, Error> {
+    fn step(&mut self, step: &Step) -> Result<(), Halt> {
         match step {
             Step::Start { process, dies_at } => self.start(process, dies_at.as_deref())?,
             Step::Attach { process } => {
@@ -125,19 +127,13 @@ impl Run<'_> {
                         break;
                     }
                     live.order(Order::Handle(1));
-                    if self.settle()? == Outcome::Hung {
-                        return Ok(Outcome::Hung);
-                    }
+                    self.settle()?;
                 }
             }
             Step::Look => return self.look(),
             Step::Rival { process } => return self.rival(process),
             Step::Kill { process } => self.kill(process)?,
-            Step::Stop { process } => {
-                if self.stop(process)? == Outcome::Hung {
-                    return Ok(Outcome::Hung);
-                }
-            }
+            Step::Stop { process } => self.stop(process)?,
             Step::Continue { process } => {
                 let member = self.member(process)?;
                 if let Some(process) = &mut member.process {
@@ -147,17 +143,19 @@ impl Run<'_> {
             }
             Step::Pause { micros } => thread::sleep(Duration::from_micros(*micros)),
             Step::Expect { when, condition } => {
-                if let Err(found) = self.check(condition) {
-                    let (when, condition) = (*when, condition.clone());
-                    return Err(Error::Condition { at: self.at, when, condition, found });
-                }
+                self.check(condition).map_err(|found| Error::Condition {
+                    at: self.at,
+                    when: *when,
+                    condition: condition.clone(),
+                    found,
+                })?;
             }
             Step::Finish => return self.finish(),
         }
         if self.is_free() {
             self.collect()?;
             self.write_down();
-            return Ok(Outcome::Done);
+            return Ok(());
         }
         self.settle()
     }
@@ -167,10 +165,12 @@ impl Run<'_> {
     }
 
     fn member(&mut self, name: &str) -> Result<&mut Member, Error> {
-        match self.members.iter().position(|member| member.name == name) {
-            Some(at) => Ok(&mut self.members[at]),
-            None => Err(self.impossible("the test has no such stage")),
-        }
+        let at = self
+            .members
+            .iter()
+            .position(|member| member.name == name)
+            .ok_or_else(|| self.impossible("the test has no such stage"))?;
+        Ok(&mut self.members[at])
     }
 
     /// Returns a process that can accept commands.
@@ -190,8 +190,7 @@ impl Run<'_> {
         if self.member(name)?.process.is_some() {
             return Err(self.impossible("this process is already running"));
         }
-        let process = self.spawn(name, dies_at)?;
-        self.member(name)?.process = Some(process);
+        self.member(name)?.process = Some(self.spawn(name, dies_at)?);
         Ok(())
     }
 
@@ -200,7 +199,7 @@ impl Run<'_> {
         member.lives += 1;
         let life = member.lives;
         let reports = self.folder.join(format!("{name}-{life}"));
-        Process::start(self.test.program, (name, life), (&self.folder, &reports), self.is_free(), dies_at)
+        Process::start(&self.test.program, (name, life), (&self.folder, &reports), self.is_free(), dies_at)
     }
 
     /// Kills a process, if it is still alive.
@@ -214,7 +213,7 @@ impl Run<'_> {
     /// Stops a process at a moment when it holds no other part's seat. If a process were stopped while
     /// cleaning up after a dead process, it would block that process's restart, and the trace would depend on
     /// timing.
-    fn stop(&mut self, name: &str) -> Result<Outcome, Error> {
+    fn stop(&mut self, name: &str) -> Result<(), Halt> {
         self.live(name)?.stop(true)?;
         self.member(name)?.did(Event::Stopped);
         let options = self.options.clone();
@@ -234,14 +233,14 @@ impl Run<'_> {
     }
 
     /// Starts a second process that tries to take over a part.
-    fn rival(&mut self, name: &str) -> Result<Outcome, Error> {
+    fn rival(&mut self, name: &str) -> Result<(), Halt> {
         let mut rival = self.spawn(name, None)?;
         rival.order(Order::Attach);
         let (mut events, mut changed) = (Vec::new(), Instant::now());
         while rival.owes.is_some() && changed.elapsed() < self.test.patience {
             let (more, end) = rival.look()?;
             if let Some(End::Badly { status, output }) = end {
-                return Err(Error::Process { at: self.at, process: name.to_owned(), status, output });
+                return Err(Error::Process { at: self.at, process: name.to_owned(), status, output }.into());
             }
             if !more.is_empty() {
                 changed = Instant::now();
@@ -256,11 +255,11 @@ impl Run<'_> {
         events.extend(is_hung.then_some(Event::Hung));
         let member = self.member(name)?;
         member.events.extend(events.into_iter().map(|event| (life, event)));
-        if is_hung { Ok(Outcome::Hung) } else { self.settle() }
+        if is_hung { Err(Halt::Hung) } else { self.settle() }
     }
 
     /// Queries each process in turn for its view of the ring, and then inspects the ring directly.
-    fn look(&mut self) -> Result<Outcome, Error> {
+    fn look(&mut self) -> Result<(), Halt> {
         for index in 0..self.members.len() {
             let Some(process) = &mut self.members[index].process else { continue };
             if !process.is_attached || process.is_stopped {
@@ -270,12 +269,9 @@ impl Run<'_> {
             let waits = std::mem::take(&mut process.waits);
             process.order(Order::Look);
             process.waits = waits;
-            let outcome = self.wait_until(|run| {
+            self.wait_until(|run| {
                 Ok(run.members[index].process.as_ref().is_none_or(|process| process.owes.is_none()))
             })?;
-            if outcome == Outcome::Hung {
-                return Ok(outcome);
-            }
             self.write_down();
         }
         if let Ok(ring) = Ring::open(&self.options) {
@@ -283,12 +279,12 @@ impl Run<'_> {
             let event = Event::Sees { published: snapshot.published, state: snapshot.state.into() };
             self.trace.add(Entry { step: self.at, process: "ring".to_owned(), life: 0, event });
         }
-        Ok(Outcome::Done)
+        Ok(())
     }
 
     /// Makes sure that every part has a process, and ends the stream.
-    fn finish(&mut self) -> Result<Outcome, Error> {
-        for name in self.test.processes.iter().copied() {
+    fn finish(&mut self) -> Result<(), Halt> {
+        for name in self.test.processes() {
             let member = self.member(name)?;
             let is_doomed = member.process.as_ref().is_some_and(|process| process.is_doomed);
             if is_doomed || member.process.is_none() {
@@ -303,37 +299,33 @@ impl Run<'_> {
             }
         }
         // In an ordered run, wait until all processes have attached before letting any stage handle events.
-        if !self.is_free() && self.settle()? == Outcome::Hung {
-            return Ok(Outcome::Hung);
+        if !self.is_free() {
+            self.settle()?;
         }
         for Member { name, process, .. } in &mut self.members {
             if let Some(process) = process {
                 process.order(if name == PRODUCER { Order::End } else { Order::HandleAll });
             }
         }
-        let all_have_ended = |run: &mut Self| Ok(run.members.iter().all(|member| member.process.is_none()));
-        let outcome = self.wait_until(all_have_ended)?;
+        self.wait_until(|run| Ok(run.members.iter().all(|member| member.process.is_none())))?;
         self.write_down();
-        Ok(outcome)
+        Ok(())
     }
 
     /// Waits until all processes are idle, and adds their events to the trace.
-    fn settle(&mut self) -> Result<Outcome, Error> {
-        let outcome = self.wait_until(|run| Ok(run.is_settled()))?;
+    fn settle(&mut self) -> Result<(), Halt> {
+        self.wait_until(|run| Ok(run.is_settled()))?;
         self.write_down();
-        Ok(outcome)
+        Ok(())
     }
 
-    fn wait_until(
-        &mut self,
-        mut is_so: impl FnMut(&mut Self) -> Result<bool, Error>,
-    ) -> Result<Outcome, Error> {
+    fn wait_until(&mut self, mut is_so: impl FnMut(&mut Self) -> Result<bool, Error>) -> Result<(), Halt> {
         self.changed = Instant::now();
         let mut pause = Duration::from_micros(20);
         loop {
             self.collect()?;
             if is_so(self)? {
-                return Ok(Outcome::Done);
+                return Ok(());
             }
             if self.is_free() {
                 self.write_down();
@@ -342,7 +334,7 @@ impl Run<'_> {
                 let busy = |member: &&mut Member| member.process.as_ref().is_some_and(|it| !it.is_stopped);
                 self.members.iter_mut().filter(busy).for_each(|member| member.did(Event::Hung));
                 self.write_down();
-                return Ok(Outcome::Hung);
+                return Err(Halt::Hung);
             }
             thread::sleep(pause);
             pause = (pause * 2).min(MAX_SLEEP);
@@ -353,17 +345,13 @@ impl Run<'_> {
     fn collect(&mut self) -> Result<(), Error> {
         for member in &mut self.members {
             let Some(process) = &mut member.process else { continue };
-            let (events, end) = process.look()?;
+            let (events, mut end) = process.look()?;
             if !events.is_empty() || end.is_some() {
                 self.changed = Instant::now();
             }
-            let is_refused = events.iter().any(|event| matches!(event, Event::Refused { .. }));
-            let end = match end {
-                _ if is_refused => {
-                    Some(End::Badly { status: "it failed to attach".to_owned(), output: process.output() })
-                }
-                end => end,
-            };
+            if events.iter().any(|event| matches!(event, Event::Refused { .. })) {
+                end = Some(End::Badly { status: "it failed to attach".to_owned(), output: process.output() });
+            }
             events.into_iter().for_each(|event| member.did(event));
             match end {
                 None => continue,
@@ -406,11 +394,8 @@ impl Run<'_> {
                 // be created.
                 return process.owes == Some(Order::Attach) && name != PRODUCER && ring.is_none();
             }
-            if process.waits {
-                return true;
-            }
             let (Some(ring), Some(snapshot)) = (&ring, &snapshot) else { return true };
-            if name == PRODUCER || !process.is_attached {
+            if process.waits || name == PRODUCER || !process.is_attached {
                 return true;
             }
             let cursor = |name: &str| {
@@ -423,8 +408,7 @@ impl Run<'_> {
 
     /// Checks a condition. The error describes what was found instead.
     fn check(&mut self, condition: &Condition) -> Result<(), String> {
-        let ring = Ring::open(&self.options);
-        let ring = match (condition, ring) {
+        let ring = match (condition, Ring::open(&self.options)) {
             (Condition::NoRing, Err(_)) => return Ok(()),
             (Condition::NoRing, Ok(_)) => return Err("there is one".to_owned()),
             (Condition::Process { status: Status::Absent, .. }, Err(_)) => return Ok(()),
@@ -438,9 +422,7 @@ impl Run<'_> {
         match condition {
             Condition::Process { process, status } => {
                 let stage = (process != PRODUCER).then_some(process);
-                let owners = ring.owners();
-                let owner = owners.iter().find(|owner| owner.stage.as_ref() == stage);
-                match owner {
+                match ring.owners().iter().find(|owner| owner.stage.as_ref() == stage) {
                     Some(owner) if owner.status == *status => Ok(()),
                     Some(owner) => Err(owner.to_string()),
                     None => Err("the ring has no such stage".to_owned()),

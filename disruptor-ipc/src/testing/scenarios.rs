@@ -45,26 +45,29 @@ impl Scenario {
     pub fn schedule(self, test: &FaultTest) -> Schedule {
         let stages = test.stages();
         let last = *test.reporting_stages().last().expect("a stage must report: `FaultTest::reporting`");
-        let all = || [PRODUCER].into_iter().chain(stages.iter().copied());
         let join = |process| [Step::start(process), Step::attach(process)];
-        let others = || stages.iter().copied().filter(move |stage| *stage != last);
+        let all = test.processes().into_iter().flat_map(join);
+        let join_stages = stages.iter().copied().flat_map(join);
         let is = Condition::process;
         let published = |events| Condition::Published { events };
+        // Lets the last stage handle up to `events`, and expects its total afterwards.
+        let handle =
+            |events, total| [Step::handle(last, events), Step::after(Condition::handled(last, total))];
         let mut steps = Vec::new();
         match self {
             Self::ProducerFirst => {
                 steps.extend(join(PRODUCER));
                 steps.extend(stages.iter().map(|stage| Step::before(is(stage, Status::Absent))));
                 steps.extend([Step::Publish { events: 3 }, Step::before(published(3))]);
-                steps.extend(stages.iter().copied().flat_map(join));
-                steps.extend([Step::handle(last, 3), Step::after(Condition::handled(last, 3))]);
+                steps.extend(join_stages);
+                steps.extend(handle(3, 3));
             }
             Self::LateAttach => {
-                steps.extend([PRODUCER].into_iter().chain(others()).flat_map(join));
+                steps.extend(test.processes().into_iter().filter(|process| *process != last).flat_map(join));
                 steps.extend([Step::start(last), Step::Publish { events: 2 }, Step::Publish { events: 1 }]);
                 steps.extend([Step::before(is(last, Status::Absent)), Step::before(published(3))]);
-                steps.extend([Step::attach(last), Step::handle(last, 3)]);
-                steps.push(Step::after(Condition::handled(last, 3)));
+                steps.push(Step::attach(last));
+                steps.extend(handle(3, 3));
             }
             Self::Churn => {
                 for round in 1..=3 {
@@ -75,41 +78,41 @@ impl Scenario {
                     steps.extend(join(PRODUCER));
                     steps.extend([Step::start_until(last, "seat.locked"), Step::attach(last)]);
                     steps.push(Step::before(is(last, Status::Absent)));
-                    steps.extend(stages.iter().copied().flat_map(join));
-                    steps.extend([Step::Publish { events: round }, Step::handle(last, round)]);
-                    steps.push(Step::after(Condition::handled(last, round as i64)));
+                    steps.extend(join_stages.clone());
+                    steps.push(Step::Publish { events: round });
+                    steps.extend(handle(round, round as i64));
                     steps.extend([Step::Finish, Step::after(Condition::NoRing)]);
                 }
                 return Schedule::ordered(steps);
             }
             Self::ProducerCrash => {
-                steps.extend(all().flat_map(join));
+                steps.extend(all);
                 steps.extend([Step::Publish { events: 3 }, Step::Write { events: 2 }, Step::kill(PRODUCER)]);
                 steps.extend([Step::before(is(PRODUCER, Status::Dead)), Step::before(published(3))]);
                 steps.extend(join(PRODUCER));
                 // Events that were written but not published are gone.
                 steps.extend([Step::after(published(3)), Step::Publish { events: 1 }]);
-                steps.extend([Step::handle(last, 5), Step::after(Condition::handled(last, 4))]);
+                steps.extend(handle(5, 4));
             }
             Self::StageCrash => {
-                steps.extend(all().flat_map(join));
+                steps.extend(all);
                 steps.extend([Step::Publish { events: 4 }, Step::handle(last, 2), Step::kill(last)]);
                 steps.push(Step::before(is(last, Status::Dead)));
                 steps.push(Step::before(Condition::handled(last, 2)));
                 steps.extend(join(last));
-                steps.extend([Step::handle(last, 4), Step::after(Condition::handled(last, 4))]);
+                steps.extend(handle(4, 4));
             }
             Self::DelayedVisibility => {
-                steps.extend(all().flat_map(join));
+                steps.extend(all);
                 steps.extend([Step::Write { events: 2 }, Step::before(published(0))]);
-                steps.extend([Step::handle(last, 2), Step::after(Condition::handled(last, 0))]);
+                steps.extend(handle(2, 0));
                 steps.extend([Step::Show, Step::after(published(2))]);
-                steps.extend([Step::handle(last, 2), Step::after(Condition::handled(last, 2))]);
+                steps.extend(handle(2, 2));
             }
             Self::PublishBeforeReady => {
                 steps.extend(join(PRODUCER));
                 steps.extend([Step::before(Condition::Ready { ready: false }), Step::Fill]);
-                steps.extend(stages.iter().copied().flat_map(join));
+                steps.extend(join_stages);
                 steps.push(Step::after(Condition::Ready { ready: true }));
             }
         }
