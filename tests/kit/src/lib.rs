@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 mod activity;
+mod files;
 mod fuzz;
 pub mod http;
 mod nats;
@@ -12,6 +13,9 @@ mod seeds;
 mod stress;
 mod waits;
 
+use std::sync::{Mutex, MutexGuard};
+
+pub use files::{read_file, remove_file, write_file};
 pub use fuzz::fuzz;
 pub use nats::Nats;
 pub use ports::free_port;
@@ -43,5 +47,18 @@ pub fn has_text(path: &std::path::Path, text: &str) -> bool {
     match std::fs::read_dir(path) {
         Ok(entries) => entries.flatten().any(|entry| has_text(&entry.path(), text)),
         Err(_) => std::fs::read(path).is_ok_and(contains),
+    }
+}
+
+/// Locks a mutex, and fails the test if it is poisoned.
+pub trait Locked<T> {
+    /// Returns the guard.
+    fn locked(&self) -> MutexGuard<'_, T>;
+}
+
+impl<T> Locked<T> for Mutex<T> {
+    #[track_caller]
+    fn locked(&self) -> MutexGuard<'_, T> {
+        self.lock().expect("not poisoned")
     }
 }
