@@ -1,10 +1,12 @@
 //! Stages that are added and removed while events flow.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::common::{Gate, until, within};
+use crate::common::{
+    Gate, Locked, Publishing, drop_and_join, nothing, shared_counter, start_changeable, until, within,
+};
 use disruptor_pipeline::dynamic::{AddError, Handlers, OnDrop, Poll, RemoveError, Stage, Stages};
 use disruptor_pipeline::wait::Blocking;
 use disruptor_pipeline::{Builder, Handler, HandlerResult, Running, Sequence, SpawnError};
@@ -21,10 +23,7 @@ fn start_with_one_stage(
             gate.pass();
         }
     })]);
-    let built = builder.build().expect("a valid pipeline");
-    let stages = built.stages();
-    let (producer, running) = built.spawn().expect("it starts");
-    (producer, running, stages)
+    start_changeable(builder)
 }
 
 /// `behind` is downstream of `slow`, so at first the producer waits only for `behind`. Once `behind` is
@@ -40,25 +39,19 @@ fn a_stage_gates_the_producer_after_its_later_stage_was_removed() {
             }
             assert_eq!(*event, sequence, "overwritten before it was handled");
         };
-        let nothing = |_: &i64, _: Sequence, _: bool| {};
         let mut builder = Builder::single(8, i64::default);
         builder.handle_events_with([Stage::new("slow", slow)]).then([Stage::new("behind", nothing)]);
         builder.handle_events_with([Stage::new("fast", nothing)]);
-        let built = builder.build().expect("a valid pipeline");
-        let stages = built.stages();
-        let (mut producer, running) = built.spawn().expect("it starts");
-        producer.publish(|event| *event = 0).expect("there is room");
+        let (mut producer, running, stages) = start_changeable(builder);
+        producer.publish_value(0);
         gate.reached();
         stages.remove("behind").expect("no other stage waits for it");
         stages.remove("fast").expect("no other stage waits for it");
         let more = (1..).take_while(|value| producer.try_publish(|event| *event = *value).is_ok());
         assert_eq!(more.count(), 7);
         gate.open();
-        for value in 8..100 {
-            producer.publish(|event| *event = value).expect("nothing fails");
-        }
-        drop(producer);
-        running.join().expect("nothing fails");
+        producer.publish_values(8..100);
+        drop_and_join(producer, running);
     });
 }
 
@@ -68,7 +61,7 @@ struct Recorder(Arc<Mutex<Vec<(i64, Sequence)>>>);
 
 impl Handler<i64> for Recorder {
     fn on_event(&mut self, event: &i64, sequence: Sequence, _: bool) -> HandlerResult {
-        self.0.lock().expect("not poisoned").push((*event, sequence));
+        self.0.locked().push((*event, sequence));
         Ok(())
     }
 }
@@ -78,25 +71,18 @@ fn a_stage_added_after_a_slow_one_begins_at_the_producers_sequence() {
     within("after a slow stage", || {
         let gate = Gate::default();
         let (mut producer, running, stages) = start_with_one_stage("slow", Some(&gate));
-        for value in 0..6 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        producer.publish_values(0..6);
         let keeps = Recorder::default();
         assert_eq!(stages.add_after(["slow"], Stage::new("late", keeps.clone())).expect("it is open"), 6);
         assert_eq!(stages.topology().to_text().lines().nth(1), Some("  producer -> slow -> late"));
         // `slow` still gates the producer, although it has the downstream stage `late`.
         assert_eq!(producer.free_slots(), 2);
         gate.open();
-        for value in 6..100 {
-            producer.publish(|event| *event = value).expect("nothing fails");
-        }
+        producer.publish_values(6..100);
         drop(producer);
         let mut handlers = running.join().expect("nothing fails");
         let seen = handlers.take::<Recorder>("late").expect("it was given").0;
-        assert_eq!(
-            *seen.lock().expect("not poisoned"),
-            (6..100).map(|value| (value, value)).collect::<Vec<_>>()
-        );
+        assert_eq!(*seen.locked(), (6..100).map(|value| (value, value)).collect::<Vec<_>>());
     });
 }
 
@@ -120,7 +106,7 @@ fn removed_stages_free_their_progress_words_and_gate_nothing() {
                 assert_eq!(problems[0].code, "no-room");
             }
             for value in 0..10 {
-                producer.publish(|event| *event = round * 10 + value).expect("nothing fails");
+                producer.publish_value(round * 10 + value);
             }
             // In every third round, the stage is removed after it has caught up and parked. In the other
             // rounds it is removed while busy.
@@ -132,7 +118,7 @@ fn removed_stages_free_their_progress_words_and_gate_nothing() {
             }
             let mut handlers = stages.remove("pool").expect("no other stage waits for it");
             let seen = handlers.take::<Recorder>("pool").expect("it was given").0;
-            let seen = seen.lock().expect("not poisoned");
+            let seen = seen.locked();
             let expected = (round * 10..).map(|value| (value, value)).take(seen.len()).collect::<Vec<_>>();
             assert_eq!(*seen, expected);
             assert!(round % 3 != 0 || seen.len() == 10);
@@ -140,10 +126,7 @@ fn removed_stages_free_their_progress_words_and_gate_nothing() {
         drop(producer);
         let mut handlers = running.join().expect("nothing fails");
         assert_eq!(handlers.names().collect::<Vec<_>>(), ["first"]);
-        assert_eq!(
-            handlers.take::<Recorder>("first").expect("it is there").0.lock().expect("not poisoned").len(),
-            3_000
-        );
+        assert_eq!(handlers.take::<Recorder>("first").expect("it is there").0.locked().len(), 3_000);
     });
 }
 
@@ -151,7 +134,6 @@ fn removed_stages_free_their_progress_words_and_gate_nothing() {
 fn invalid_additions_and_removals_are_refused() {
     within("refused", || {
         let (mut producer, running, stages) = start_with_one_stage("first", None);
-        let nothing = |_: &i64, _: Sequence, _: bool| {};
         let refused = |added: Result<Sequence, AddError>, code: &str| {
             let Err(AddError::Refused(problems)) = &added else { panic!("{added:?}") };
             assert_eq!(problems[0].code, code);
@@ -182,11 +164,8 @@ fn invalid_additions_and_removals_are_refused() {
         drop(poller);
         stages.remove("writer").expect("no other stage waits for it");
         // The rejected calls have changed nothing.
-        for value in 0..100 {
-            producer.publish(|event| *event = value).expect("nothing fails");
-        }
-        drop(producer);
-        running.join().expect("nothing fails");
+        producer.publish_values(0..100);
+        drop_and_join(producer, running);
         assert!(matches!(stages.add(Stage::new("x", nothing)), Err(AddError::Closed(_))));
         assert!(matches!(stages.remove("first"), Err(RemoveError::Closed(_))));
     });
@@ -199,11 +178,11 @@ fn an_overdue_removal_completes_when_the_stages_batch_ends() {
         let (mut producer, running, stages) = start_with_one_stage("first", None);
         let held = gate.clone();
         stages.add(Stage::new("slow", move |_: &i64, _: Sequence, _: bool| held.pass())).expect("it is open");
-        producer.publish(|_| ()).expect("there is room");
+        producer.publish_blank();
         gate.reached();
         let error = stages.remove_within(Duration::from_millis(20), "slow").expect_err("it is held");
         assert!(matches!(error, RemoveError::Overdue { stage: "slow", .. }), "{error}");
-        let error = stages.add_after(["slow"], Stage::new("x", |_: &i64, _: Sequence, _: bool| {}));
+        let error = stages.add_after(["slow"], Stage::new("x", nothing));
         assert!(
             matches!(error, Err(AddError::Refused(_))),
             "no stage can wait for one that is being removed"
@@ -211,13 +190,10 @@ fn an_overdue_removal_completes_when_the_stages_batch_ends() {
         gate.open();
         // The removal timed out, but must complete by itself. The producer isn't blocked, although `remove`
         // isn't called again yet.
-        for _ in 0..100 {
-            producer.publish(|_| ()).expect("nothing fails");
-        }
+        producer.publish_blanks(100);
         let handlers = stages.remove("slow").expect("it has ended");
         assert_eq!(handlers.names().collect::<Vec<_>>(), ["slow"]);
-        drop(producer);
-        running.join().expect("nothing fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -228,15 +204,14 @@ fn removing_a_stage_from_a_stages_thread_is_an_error() {
         let (from, answer) = (stages.clone(), Arc::new(Mutex::new(None)));
         let told = Arc::clone(&answer);
         let asks = move |_: &i64, _: Sequence, _: bool| {
-            *told.lock().expect("not poisoned") = Some(from.remove("first").map(drop));
+            *told.locked() = Some(from.remove("first").map(drop));
         };
         stages.add(Stage::new("asks", asks)).expect("it is open");
-        producer.publish(|_| ()).expect("there is room");
-        until("it has asked", || answer.lock().expect("not poisoned").is_some());
-        let answer = answer.lock().expect("not poisoned").take();
+        producer.publish_blank();
+        until("it has asked", || answer.locked().is_some());
+        let answer = answer.locked().take();
         assert!(matches!(answer, Some(Err(RemoveError::OwnThread))));
-        drop(producer);
-        running.join().expect("nothing fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -244,7 +219,7 @@ fn removing_a_stage_from_a_stages_thread_is_an_error() {
 fn pools_and_stages_can_be_added_after_each_other() {
     within("pools", || {
         let (mut producer, running, stages) = start_with_one_stage("first", None);
-        let sum = Arc::new(AtomicI64::new(0));
+        let sum = shared_counter();
         let worker = || {
             let sum = Arc::clone(&sum);
             move |event: &i64, _: Sequence, _: bool| _ = sum.fetch_add(*event, Ordering::AcqRel)
@@ -252,9 +227,7 @@ fn pools_and_stages_can_be_added_after_each_other() {
         stages.add_after(["first"], Stage::pool("work", [worker(), worker(), worker()])).expect("it is open");
         let keeps = Recorder::default();
         stages.add_after(["work"], Stage::new("keeps", keeps.clone())).expect("it is open");
-        for value in 0..1_000 {
-            producer.publish(|event| *event = value).expect("nothing fails");
-        }
+        producer.publish_values(0..1_000);
         let monitor = running.monitor();
         until("all stages have handled everything", || {
             monitor.stages().iter().all(|stage| stage.backlog == 0)
@@ -263,12 +236,9 @@ fn pools_and_stages_can_be_added_after_each_other() {
         let handlers = stages.remove("work").expect("no other stage waits for it");
         assert_eq!(handlers.names().count(), 1);
         assert_eq!(sum.load(Ordering::Acquire), (0..1_000).sum::<i64>());
-        assert_eq!(keeps.0.lock().expect("not poisoned").len(), 1_000);
-        for value in 0..100 {
-            producer.publish(|event| *event = value).expect("nothing fails");
-        }
-        drop(producer);
-        running.join().expect("nothing fails");
+        assert_eq!(keeps.0.locked().len(), 1_000);
+        producer.publish_values(0..100);
+        drop_and_join(producer, running);
     });
 }
 
@@ -276,25 +246,20 @@ fn pools_and_stages_can_be_added_after_each_other() {
 fn a_poller_added_to_a_running_pipeline_gets_later_events() {
     within("a late poller", || {
         let (mut producer, running, stages) = start_with_one_stage("first", None);
-        for value in 0..5 {
-            producer.publish(|event| *event = value).expect("nothing fails");
-        }
+        producer.publish_values(0..5);
         let mut poller = stages.poller("late", OnDrop::Release).expect("it is open");
         assert_eq!(poller.next_sequence(), 5);
-        producer.publish(|event| *event = 5).expect("there is room");
+        producer.publish_value(5);
         let mut seen = Vec::new();
         assert_eq!(
             poller.poll(|event, sequence, _| seen.push((*event, sequence))).expect("open"),
             Poll::Handled(1)
         );
         assert_eq!(seen, [(5, 5)]);
-        for value in 6..14 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        producer.publish_values(6..14);
         assert!(producer.try_publish(|_| ()).is_err(), "the poller holds it back");
         drop(poller);
-        producer.publish(|_| ()).expect("no stage holds it back");
-        drop(producer);
-        running.join().expect("nothing fails");
+        producer.publish_blank();
+        drop_and_join(producer, running);
     });
 }

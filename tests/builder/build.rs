@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Locked, Publishing, start_built, until, within};
 use disruptor_pipeline::dynamic::{Built, Handlers, Stage};
 use disruptor_pipeline::wait::{Blocking, BusySpin, PhasedBackoff, Sleeping, Yielding};
 use disruptor_pipeline::{
@@ -21,7 +21,7 @@ type Cursor = (String, Arc<AtomicI64>);
 
 impl ProgressBoard {
     fn cursor(&self, name: &str) -> Arc<AtomicI64> {
-        let mut cursors = self.0.lock().expect("not poisoned");
+        let mut cursors = self.0.locked();
         if let Some((_, cursor)) = cursors.iter().find(|(known, _)| known == name) {
             return Arc::clone(cursor);
         }
@@ -49,7 +49,7 @@ impl ProgressBoard {
 fn run(built: Built<i64>, events: i64) -> Handlers {
     let (mut producer, running) = built.spawn().expect("it starts");
     for value in 0..events {
-        producer.publish(|event| *event = value * 3).expect("no stage fails");
+        producer.publish_value(value * 3);
     }
     drop(producer);
     running.join().expect("no stage fails")
@@ -77,7 +77,7 @@ fn a_built_graph_keeps_the_order_of_its_stages() {
         assert!(built.topology().to_dot().contains("digraph"));
         assert!(std::ptr::eq(built.topology(), built.topology()), "it is kept once");
         run(built, 5_000);
-        for (name, cursor) in board.0.lock().expect("not poisoned").iter() {
+        for (name, cursor) in board.0.locked().iter() {
             assert_eq!(cursor.load(Ordering::Relaxed), 5_000, "{name}");
         }
     });
@@ -175,7 +175,7 @@ fn a_pool_gives_each_event_to_exactly_one_worker() {
             let told = Arc::clone(&all);
             let handler = move |event: &i64, _: Sequence, _: bool| {
                 seen.push(*event);
-                *told.lock().expect("not poisoned") = seen.clone();
+                *told.locked() = seen.clone();
             };
             (all, handler)
         };
@@ -190,7 +190,7 @@ fn a_pool_gives_each_event_to_exactly_one_worker() {
             })]);
         run(builder.build().expect("a valid pipeline"), 300);
         let read = |all: &[Arc<Mutex<Vec<i64>>>]| -> Vec<Vec<i64>> {
-            all.iter().map(|seen| seen.lock().expect("not poisoned").clone()).collect()
+            all.iter().map(|seen| seen.locked().clone()).collect()
         };
         let (by_turns, by_key) = (read(&by_turns), read(&by_key));
         assert!(by_turns.iter().all(|seen| seen.len() == 100));
@@ -236,14 +236,12 @@ fn a_built_pipeline_handles_events_of_several_producers() {
         builder
             .handle_events_with([Stage::new("sum", Sum::default())])
             .then([Stage::new("again", Sum::default())]);
-        let (producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
+        let (producer, running) = start_built(builder);
         thread::scope(|scope| {
             for from in [0, 1_000, 2_000] {
                 let mut producer = producer.clone();
                 scope.spawn(move || {
-                    for value in from..from + 1_000 {
-                        producer.publish(|event| *event = value).expect("no stage fails");
-                    }
+                    producer.publish_values(from..from + 1_000);
                 });
             }
         });
@@ -268,7 +266,7 @@ fn a_built_pipeline_reports_a_failure_like_a_declared_one() {
         builder
             .handle_events_with([Stage::new("check", check)])
             .then([Stage::new("book", Sum::default()).batch(1)]);
-        let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
+        let (mut producer, running) = start_built(builder);
         let closed = (0..)
             .find_map(|value| producer.publish(|event| *event = value * 3).err())
             .expect("sooner or later");
@@ -293,11 +291,9 @@ fn a_built_pipeline_reports_panics_and_skips() {
             Stage::new("odd", odd).on_error(Skip),
             Stage::pool("fall", [fall, fall]).thread_name("falling"),
         ]);
-        let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
+        let (mut producer, running) = start_built(builder);
         let monitor = running.monitor();
-        for value in 0..10 {
-            producer.publish(|event| *event = value).expect("no stage fails");
-        }
+        producer.publish_values(0..10);
         until("they are handled", || monitor.stages().iter().all(|stage| stage.cursor == 10));
         assert_eq!(monitor.stage("odd").expect("it is there").skipped, 5);
         assert_eq!((monitor.free_slots(), monitor.ring_size()), (16, 16));
@@ -324,10 +320,8 @@ fn a_built_pipeline_can_be_full_drained_halted_and_overdue() {
                 }
             },
         )]);
-        let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
-        for value in 0..4 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        let (mut producer, running) = start_built(builder);
+        producer.publish_values(0..4);
         assert!(matches!(producer.try_publish(|_| ()), Err(TryPublishError::Full)));
         let Err(JoinError::Overdue(overdue)) = running.drain_within(Duration::from_millis(20)) else {
             panic!("it is held");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread;
 
-use crate::common::within;
+use crate::common::{join_stages, start_changeable, within};
 use disruptor_pipeline::dynamic::{AddError, OnDrop, PollError, Publication, RemoveError, Stage, Stages};
 use disruptor_pipeline::wait::{Blocking, Yielding};
 use disruptor_pipeline::{Builder, Handler, HandlerResult, Sequence};
@@ -181,9 +181,7 @@ macro_rules! check_under_churn {
                 .wake_ups()
                 .handle_events_with([Stage::new("root", root)])
                 .then([Stage::new("last", last)]);
-            let built = builder.build().expect("a valid pipeline");
-            let stages = built.stages();
-            let (producer, running) = built.spawn().expect("it starts");
+            let (producer, running, stages) = start_changeable(builder);
             let flows = AtomicBool::new(true);
             thread::scope(|scope| {
                 let churning =
@@ -219,7 +217,7 @@ macro_rules! check_under_churn {
                 assert!(changes >= 40, "{changes} changes");
                 drop(producers);
             });
-            running.join().expect("nothing fails");
+            join_stages(running);
             for (stage, seen) in [("root", seen), ("last", last_seen)] {
                 assert_eq!(seen.load(Ordering::Relaxed), $events * $producers as i64, "{stage}");
             }

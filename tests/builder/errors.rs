@@ -1,7 +1,9 @@
 //! Pipelines that can't be built, and the errors that explain why.
 
 use disruptor_pipeline::dynamic::{Problem, Stage};
-use disruptor_pipeline::{Builder, Sequence, SpawnError};
+use disruptor_pipeline::{Builder, SpawnError};
+
+use crate::common::nothing;
 
 fn problems<E: Send + Sync + 'static>(builder: Builder<E>) -> Vec<Problem> {
     builder.build().map(drop).expect_err("it cannot be built").problems
@@ -9,7 +11,6 @@ fn problems<E: Send + Sync + 'static>(builder: Builder<E>) -> Vec<Problem> {
 
 #[test]
 fn errors_in_textual_chains_are_explained() {
-    let nothing = |_: &i64, _: Sequence, _: bool| {};
     let mut builder = Builder::single(32, i64::default);
     builder.chains("< a -> ) >", [Stage::new("a", nothing)]);
     let found = problems(builder);
@@ -27,7 +28,6 @@ fn errors_in_textual_chains_are_explained() {
 
 #[test]
 fn an_error_spells_out_the_cycle() {
-    let nothing = |_: &i64, _: Sequence, _: bool| {};
     let mut builder = Builder::single(16, i64::default);
     builder
         .handle_events_with([Stage::new("a", nothing)])
@@ -43,7 +43,6 @@ fn an_error_spells_out_the_cycle() {
 
 #[test]
 fn a_writer_beside_another_stage_is_refused() {
-    let nothing = |_: &i64, _: Sequence, _: bool| {};
     let mut builder = Builder::single(16, i64::default);
     builder.handle_events_with([
         Stage::new("audit", nothing),
@@ -62,7 +61,6 @@ fn a_writer_beside_another_stage_is_refused() {
 
 #[test]
 fn build_reports_all_errors_at_once() {
-    let nothing = |_: &i64, _: Sequence, _: bool| {};
     let mut builder = Builder::single(48, i64::default);
     builder.room_for(4);
     builder.after(["jurnal"]).then([Stage::new("a", nothing), Stage::new("a", nothing)]);
@@ -90,14 +88,13 @@ fn build_reports_all_errors_at_once() {
 #[test]
 fn a_ring_that_does_not_fit_into_memory_is_refused() {
     let mut builder = Builder::single(1 << 40, || [0_u8; 1 << 20]);
-    builder.handle_events_with([Stage::new("a", |_: &[u8; 1 << 20], _: Sequence, _: bool| {})]);
+    builder.handle_events_with([Stage::new("a", nothing)]);
     let found = builder.build().map(drop).expect_err("no such memory").problems;
     assert_eq!(found[0].code, "memory");
 }
 
 #[test]
 fn impossible_batch_limits_and_cores_are_refused() {
-    let nothing = |_: &i64, _: Sequence, _: bool| {};
     let mut builder = Builder::single(4, i64::default);
     builder.handle_events_with([Stage::new("a", nothing).batch(5)]);
     let error =

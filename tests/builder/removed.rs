@@ -6,14 +6,12 @@ use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, LONG, within};
+use crate::common::{Gate, LONG, Publishing, drop_and_join, nothing, start_changeable, within};
 use disruptor_pipeline::dynamic::{DynamicProducer, Handlers, RemoveError, Stage, Stages};
 use disruptor_pipeline::wait::Blocking;
 use disruptor_pipeline::{
     Builder, Decision, Fault, Handler, HandlerResult, OnError, Retry, Running, Sequence,
 };
-
-fn nothing(_: &u64, _: Sequence, _: bool) {}
 
 /// Starts a pipeline with the stage `first` and `more` stages in parallel with it. All of them and the
 /// producer use `Blocking`.
@@ -24,10 +22,7 @@ fn start_with_stages(
     let mut builder = Builder::single(ring, u64::default);
     builder.wait(Blocking::default()).producer_wait(Blocking::default());
     builder.handle_events_with([Stage::new("first", nothing)].into_iter().chain(more));
-    let built = builder.build().expect("a valid pipeline");
-    let stages = built.stages();
-    let (producer, running) = built.spawn().expect("it starts");
-    (producer, running, stages)
+    start_changeable(builder)
 }
 
 /// Several threads remove the same stage. The thread that succeeds immediately adds a new stage, which reuses
@@ -53,15 +48,14 @@ fn a_removal_does_not_wait_for_a_stage_that_replaced_the_removed_one() {
                 })
             };
             let threads: Vec<_> = (0..THREADS).map(remove).collect();
-            producer.publish(|_| ()).expect("it is open");
+            producer.publish_blank();
             let removed = threads.into_iter().filter_map(|thread| thread.join().ok()).filter(|it| *it);
             assert_eq!(removed.count(), 1, "in round {round}");
             stages.remove("y").expect("no other stage waits for it");
             producer
         });
     }
-    drop(producer);
-    running.join().expect("nothing fails");
+    drop_and_join(producer, running);
 }
 
 /// A handler that blocks at one gate on its first event, and at a second gate in `on_stop`.
@@ -90,7 +84,7 @@ fn a_removed_stage_gates_nothing_during_on_stop() {
         let slow = GatedEventAndStop { event: event.clone(), stop: stop.clone() };
         let (mut producer, running, stages) = start_with_stages(4, [Stage::new("slow", slow).batch(1)]);
         let feeder = thread::spawn(move || {
-            (0..12).for_each(|value| _ = producer.publish(|event| *event = value).expect("nothing fails"));
+            producer.publish_values(0..12);
             producer
         });
         event.reached();
@@ -102,8 +96,7 @@ fn a_removed_stage_gates_nothing_during_on_stop() {
         let producer = feeder.join().expect("nothing panics");
         stop.open();
         assert!(stages.remove("slow").expect("it leaves").take::<GatedEventAndStop>("slow").is_some());
-        drop(producer);
-        running.join().expect("nothing fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -136,7 +129,7 @@ fn removing_a_stage_from_the_drop_of_its_handler_is_an_error() {
         stages
             .add(Stage::made("leaves", move || RemovesItselfOnDrop { stages: own, told }))
             .expect("it fits");
-        producer.publish(|_| ()).expect("there is room");
+        producer.publish_blank();
         running.halt().expect("nothing fails");
         let told = tells.recv().expect("it was dropped");
         assert!(matches!(told, Err(RemoveError::OwnThread)), "{told:?}");
@@ -156,12 +149,11 @@ fn a_stage_that_retries_for_ever_can_be_removed() {
                 Err::<(), _>("no")
             };
             stages.add(Stage::new("sick", sick).on_error(policy)).expect("it fits");
-            producer.publish(|_| ()).expect("there is room");
+            producer.publish_blank();
             tried.reached();
             stages.remove("sick").expect("no other stage waits for it");
-            (0..100).for_each(|_| _ = producer.publish(|_| ()).expect("nothing fails"));
-            drop(producer);
-            running.join().expect("nothing fails");
+            producer.publish_blanks(100);
+            drop_and_join(producer, running);
         });
     }
 }
@@ -191,7 +183,7 @@ fn a_timed_join_does_not_wait_for_thread_locals_of_an_added_stage() {
         let (mut producer, running, stages) = start_with_stages(8, []);
         let gate = Gate::default();
         stages.add(stage_with_gated_thread_end(&gate)).expect("it fits");
-        producer.publish(|_| ()).expect("there is room");
+        producer.publish_blank();
         drop(producer);
         running.join_within(LONG).expect("its stages have ended");
         gate.reached();
@@ -205,15 +197,14 @@ fn a_timed_removal_does_not_wait_for_thread_locals_of_the_stage() {
         let (mut producer, running, stages) = start_with_stages(8, []);
         let gate = Gate::default();
         stages.add(stage_with_gated_thread_end(&gate)).expect("it fits");
-        producer.publish(|_| ()).expect("there is room");
+        producer.publish_blank();
         crate::common::until("it is handled", || {
             running.monitor().stages().iter().all(|stage| stage.cursor == 1)
         });
         stages.remove_within(LONG, "lingers").expect("it has ended");
         gate.reached();
         gate.open();
-        drop(producer);
-        running.join().expect("nothing fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -246,8 +237,7 @@ fn the_last_stage_cannot_be_removed_while_another_is_starting() {
         let told = tells.recv().expect("it was cloned");
         assert!(matches!(told, Err(RemoveError::Last { stage: "first" })), "{told:?}");
         stages.remove("first").expect("there is another one now");
-        producer.publish(|_| ()).expect("there is room");
-        drop(producer);
-        running.join().expect("nothing fails");
+        producer.publish_blank();
+        drop_and_join(producer, running);
     });
 }

@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, until, within};
+use crate::common::{
+    Gate, Locked, Publishing, drop_and_join, join_stages, nothing, start_changeable, until, within,
+};
 use disruptor_pipeline::dynamic::{DynamicProducer, Handlers, Many, OnDrop, Pollers, Stage, Stages};
 use disruptor_pipeline::wait::Blocking;
 use disruptor_pipeline::{Builder, Running, Sequence, TryPublishError};
@@ -18,11 +20,9 @@ type Seen = Arc<Mutex<Vec<(Sequence, u64)>>>;
 fn recording_stage(name: &str, seen: &Seen) -> Stage<u64> {
     let seen = Arc::clone(seen);
     Stage::new(name, move |event: &u64, sequence: Sequence, _: bool| {
-        seen.lock().expect("not poisoned").push((sequence, *event));
+        seen.locked().push((sequence, *event));
     })
 }
-
-fn nothing(_: &u64, _: Sequence, _: bool) {}
 
 type Started = (DynamicProducer<u64, Many>, Running<Handlers>, Pollers<u64, Many>, Stages<u64, Many>);
 
@@ -63,10 +63,9 @@ fn replace_during_a_claim(old: Stage<u64>, leave: impl FnOnce(&Stages<u64, Many>
     assert_eq!((claim[0], two.free_slots()), (100, 0));
     claim.publish();
     until("there is room", || two.has_room(4));
-    assert_eq!(two.publish(|event| *event = 4).expect("it is open"), 4);
-    drop((one, two));
-    running.join().expect("nothing fails");
-    assert_eq!(*seen.lock().expect("not poisoned"), [(0, 100), (1, 1), (2, 2), (3, 3), (4, 4)]);
+    assert_eq!(two.publish_value(4), 4);
+    drop_and_join((one, two), running);
+    assert_eq!(*seen.locked(), [(0, 100), (1, 1), (2, 2), (3, 3), (4, 4)]);
 }
 
 #[test]
@@ -95,16 +94,15 @@ fn an_open_claim_is_not_overwritten_when_stages_are_replaced_twice() {
         claim[0] = 100;
         stages.add(Stage::new("new", nothing)).expect("it fits");
         stages.remove("old").expect("no other stage waits for it");
-        two.publish(|event| *event = 1).expect("there is room");
+        two.publish_value(1);
         let seen = Seen::default();
         assert_eq!(stages.add(recording_stage("newer", &seen)).expect("it fits"), 0);
         stages.remove("new").expect("no other stage waits for it");
         assert_eq!(publish_until_full(&mut two, 2), 2, "the slot of the claim is not free");
         claim.publish();
-        two.publish(|event| *event = 4).expect("there will be room");
-        drop((one, two));
-        running.join().expect("nothing fails");
-        assert_eq!(*seen.lock().expect("not poisoned"), [(0, 100), (1, 1), (2, 2), (3, 3), (4, 4)]);
+        two.publish_value(4);
+        drop_and_join((one, two), running);
+        assert_eq!(*seen.locked(), [(0, 100), (1, 1), (2, 2), (3, 3), (4, 4)]);
     });
 }
 
@@ -125,10 +123,9 @@ fn an_open_claim_is_not_overwritten_when_the_first_stage_is_added() {
         assert_eq!(publish_until_full(&mut two, 4), 0, "the slot of the claim is not free");
         assert_eq!(claim[0], 100);
         claim.publish();
-        two.publish(|event| *event = 4).expect("there will be room");
-        drop((one, two));
-        running.join().expect("nothing fails");
-        assert_eq!(*seen.lock().expect("not poisoned"), [(0, 100), (1, 1), (2, 2), (3, 3), (4, 4)]);
+        two.publish_value(4);
+        drop_and_join((one, two), running);
+        assert_eq!(*seen.locked(), [(0, 100), (1, 1), (2, 2), (3, 3), (4, 4)]);
     });
 }
 
@@ -160,8 +157,7 @@ fn publish_behind_a_claim(ends: impl FnOnce(&Running<Handlers>)) -> Result<Seque
         ended
     };
     let ended = ended.expect("nothing panics");
-    drop(one);
-    running.join().expect("nothing fails");
+    drop_and_join(one, running);
     ended
 }
 
@@ -188,16 +184,14 @@ fn replacing_a_slow_stage_under_back_pressure_loses_no_event() {
             let hold = held.clone();
             let slow = move |_: &u64, _: Sequence, _: bool| hold.pass();
             builder.handle_events_with([Stage::new("slow", slow).batch(1)]);
-            let built = builder.build().expect("a valid pipeline");
-            let stages = built.stages();
-            let (producer, running) = built.spawn().expect("it starts");
+            let (producer, running, stages) = start_changeable(builder);
             let feeds: Vec<_> = (0..4)
                 .map(|feeder: u64| {
                     let mut producer = producer.clone();
                     thread::spawn(move || {
                         let publish = |number| {
                             let value = feeder << 32 | number;
-                            (producer.publish(|event| *event = value).expect("nothing fails"), value)
+                            (producer.publish_value(value), value)
                         };
                         (0..EVENTS).map(publish).collect::<Vec<_>>()
                     })
@@ -212,8 +206,8 @@ fn replacing_a_slow_stage_under_back_pressure_loses_no_event() {
             stages.remove("slow").expect("no other stage waits for it");
             let told = feeds.into_iter().flat_map(|feed| feed.join().expect("nothing panics"));
             let told: BTreeMap<_, _> = told.filter(|(sequence, _)| *sequence >= from).collect();
-            running.join().expect("nothing fails");
-            let seen = seen.lock().expect("not poisoned");
+            join_stages(running);
+            let seen = seen.locked();
             assert_eq!(*seen, told.into_iter().collect::<Vec<_>>(), "round {round}");
         });
     }
@@ -237,9 +231,7 @@ fn replacing_every_stage_while_events_flow_loses_no_event() {
             })
         };
         builder.handle_events_with([watches("0".to_owned())]);
-        let built = builder.build().expect("a valid pipeline");
-        let stages = built.stages();
-        let (producer, running) = built.spawn().expect("it starts");
+        let (producer, running, stages) = start_changeable(builder);
         let feeds = [1, 2, 3].map(|feeder: usize| {
             let mut producer = producer.clone();
             thread::spawn(move || {
@@ -269,7 +261,7 @@ fn replacing_every_stage_while_events_flow_loses_no_event() {
             changes += 1;
         }
         feeds.into_iter().for_each(|feed| feed.join().expect("nothing fails"));
-        running.join().expect("nothing fails");
+        join_stages(running);
         assert!(changes > 3, "{changes} changes");
     });
 }

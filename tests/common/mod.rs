@@ -2,14 +2,34 @@
 #![allow(dead_code, unused_imports, unused_macros, reason = "each test file uses its own part")]
 
 mod few;
+mod running;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::AtomicI64;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 
-use disruptor_pipeline::Monitor;
+use disruptor_pipeline::{Monitor, Sequence};
 
 pub(crate) use few::FewTypes;
-pub(crate) use testkit::{LONG, until, within};
+pub(crate) use running::*;
+pub(crate) use testkit::{LONG, Locked, until, within};
+
+/// A handler, or the closure of a poll, that ignores its events.
+pub(crate) fn nothing<E>(_: &E, _: Sequence, _: bool) {}
+
+/// Returns the result of `attempt`, or its panic.
+pub(crate) fn catch<T>(attempt: impl FnOnce() -> T) -> thread::Result<T> {
+    catch_unwind(AssertUnwindSafe(attempt))
+}
+
+pub(crate) fn shared_list<T>() -> Arc<Mutex<Vec<T>>> {
+    Arc::default()
+}
+
+pub(crate) fn shared_counter() -> Arc<AtomicI64> {
+    Arc::default()
+}
 
 /// Waits until every stage has ended.
 pub(crate) fn until_ended(monitor: &Monitor) {
@@ -65,7 +85,7 @@ impl Gate {
     }
 
     fn state(&self) -> MutexGuard<'_, GateState> {
-        self.0.0.lock().expect("not poisoned")
+        self.0.0.locked()
     }
 }
 
@@ -156,5 +176,13 @@ macro_rules! tests_for_each_wait {
                 $given!($scenario, PhasedBackoff::before(Blocking::default()));
             }
         }
+    };
+}
+
+/// Runs a scenario with a single producer and with several.
+macro_rules! with_each_producer_kind {
+    ($scenario:ident) => {
+        within(concat!(stringify!($scenario), ", single"), || $scenario!(single));
+        within(concat!(stringify!($scenario), ", multi"), || $scenario!(multi));
     };
 }

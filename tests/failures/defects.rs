@@ -1,12 +1,12 @@
 //! One test for each run-time defect found in other disruptor libraries. The compiler rules out the remaining
 //! defects (`tests/ui/soundness`).
 
-use std::panic::{AssertUnwindSafe, catch_unwind, panic_any, resume_unwind};
+use std::panic::{panic_any, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 
-use crate::common::{Gate, LONG, until, usable_cores, within};
+use crate::common::{Gate, LONG, Publishing, catch, drop_and_join, join_failed, until, usable_cores, within};
 use disruptor_pipeline::wait::{Idle, Wait};
 use disruptor_pipeline::{
     BatchError, Cause, Handler, HandlerResult, Sequence, TimedBatchError, TryBatchError, disruptor,
@@ -65,7 +65,7 @@ fn a_gap_does_not_stall_later_stages() {
                     }
                 };
                 // Rotate through the publishing methods.
-                let told = catch_unwind(AssertUnwindSafe(|| match value / 2 % 4 {
+                let told = catch(|| match value / 2 % 4 {
                     0 => drop(producer.publish(write)),
                     1 => drop(producer.publish_within(LONG, write)),
                     2 => drop(producer.publish_with(|event: &mut i64, _: Sequence| write(event), ())),
@@ -74,12 +74,12 @@ fn a_gap_does_not_stall_later_stages() {
                         write(&mut claim[0]);
                         claim.publish();
                     }
-                }));
+                });
                 assert_eq!(told.is_err(), value % 2 == 1);
             }
             // A leaked claim doesn't delay later events either.
             producer.claim(2).map(std::mem::forget).expect("open");
-            producer.publish(|event| *event = 22).expect("open");
+            producer.publish_value(22);
         });
         fed.expect("no stage fails");
         assert!(seen.into_iter().eq((0..20).step_by(2).chain([22]).map(|n| (n, n))));
@@ -115,7 +115,7 @@ fn a_half_written_event_is_never_handled() {
                             pair.1 = value;
                         };
                         // Rotate through the publishing methods.
-                        let _ = catch_unwind(AssertUnwindSafe(|| match value / 3 % 6 {
+                        let _ = catch(|| match value / 3 % 6 {
                             0 => drop(producer.publish(write)),
                             1 => drop(producer.publish_within(LONG, write)),
                             2 => drop(producer.offer(write)),
@@ -132,7 +132,7 @@ fn a_half_written_event_is_never_handled() {
                                 write(&mut claim[0]);
                                 claim.publish();
                             }
-                        }));
+                        });
                     }
                 });
                 fed.expect("no stage fails");
@@ -195,8 +195,7 @@ fn every_batch_method_refuses_more_events_than_the_ring_holds() {
         }
         // The producer can still publish.
         assert_eq!(producer.publish_batch(4, |_| {}).expect("open"), 0..4);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -237,7 +236,7 @@ fn parked_producers_wake_when_a_handler_dies() {
         for producer in parked {
             assert_eq!(producer.join().expect("no panic").stage(), Some("dies"));
         }
-        running.join().map(drop).expect_err("a stage has died");
+        join_failed(running);
     });
 }
 
@@ -281,8 +280,7 @@ fn a_blocking_stage_parks_while_it_waits_for_another_stage() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         (0..EVENTS).for_each(|_| assert!(producer.publish(|_| {}).is_ok()));
         until("it is woken for the last event, too", || handled.load(Ordering::Relaxed) == EVENTS);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         let looks = looks.load(Ordering::Relaxed);
         assert!(looks <= 4 * EVENTS, "{looks} looks for {EVENTS} events");
     });
@@ -314,7 +312,7 @@ fn every_life_cycle_callback_is_called() {
         let work = Calls::default();
         let pipeline = disruptor! { event: i64; work { batch: 1 }; < work > };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        (0..3).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(0..3);
         drop(producer);
         assert_eq!(running.join().expect("no stage fails").work.0, [1, 3, 3, 1]);
     });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::{self, JoinHandle};
 
-use crate::common::{Gate, until, until_ended, within};
+use crate::common::{Gate, Publishing, join_failed, join_stages, until, until_ended, within};
 use disruptor_pipeline::wait::Wait;
 use disruptor_pipeline::{Cause, Closed, Failure, Monitor, Sequence, TryPublishError, disruptor};
 
@@ -150,11 +150,11 @@ macro_rules! diamond {
 /// Publishes from one thread or from three until the pipeline closes.
 macro_rules! publish_until_closed {
     ($producer:ident, single) => {
-        Publishing(vec![publish_until_closed!($producer)])
+        Feeders(vec![publish_until_closed!($producer)])
     };
     ($producer:ident, multi) => {{
         let (mut second, mut third) = ($producer.clone(), $producer.clone());
-        Publishing(vec![
+        Feeders(vec![
             publish_until_closed!($producer),
             publish_until_closed!(second),
             publish_until_closed!(third),
@@ -183,9 +183,9 @@ fn is_full(monitor: &Monitor) -> bool {
     monitor.published() >= CAPACITY && monitor.stage("d").is_some_and(|last| last.cursor == FAILS_AT)
 }
 
-struct Publishing<P>(Vec<JoinHandle<(i64, Closed, P)>>);
+struct Feeders<P>(Vec<JoinHandle<(i64, Closed, P)>>);
 
-impl<P> Publishing<P> {
+impl<P> Feeders<P> {
     /// Joins the publishing threads and checks the error that each got. Returns the number of published
     /// events and the producers, which are still alive.
     fn end(self, check: impl Fn(&Closed)) -> (i64, Vec<P>) {
@@ -213,7 +213,7 @@ macro_rules! fail_in_a_full_ring {
             until("the ring is full", || is_full(&monitor));
             script.gate.open();
             let (published, _producers) = publishing.end(|closed| script.check_closed(closed));
-            script.check(&running.join().map(drop).expect_err("a stage has failed"));
+            script.check(&join_failed(running));
             assert_eq!((published, script.handled()), (CAPACITY, script.expected(CAPACITY)));
             script.check(&monitor.failure().expect("kept"));
             assert!(!monitor.is_open() && monitor.stages().iter().all(|stage| stage.ended));
@@ -237,7 +237,7 @@ macro_rules! fail_while_events_flow {
                 diamond!(script, $wait, $producers, $batches).spawn().expect("starts");
             let publishing = publish_until_closed!(producer, $producers);
             let (published, _producers) = publishing.end(|closed| script.check_closed(closed));
-            script.check(&running.join().map(drop).expect_err("a stage has failed"));
+            script.check(&join_failed(running));
             // With a single producer, allow one event fewer. An event that was being written while the
             // pipeline closed may never be handled.
             let late = i64::from(stringify!($producers) == "single");
@@ -274,11 +274,11 @@ macro_rules! drop_producers {
             let (mut producer, running) =
                 diamond!(script, $wait, $producers, single_events).spawn().expect("starts");
             for number in 0..CAPACITY {
-                assert_eq!(producer.publish(|_| {}).expect("open"), number);
+                assert_eq!(producer.publish_blank(), number);
             }
             drop(producer);
             script.gate.open();
-            running.join().map(drop).expect("no stage has failed");
+            join_stages(running);
             assert_eq!(script.handled(), [CAPACITY; 4]);
         }
     };

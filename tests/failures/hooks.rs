@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use disruptor_pipeline::{Failure, Running, Sequence, disruptor};
 
-use crate::common::{until_ended, within};
+use crate::common::{Publishing, join_failed, until_ended, within};
 
 fn ignore(_: &u64, _: Sequence, _: bool) {}
 
@@ -13,7 +13,7 @@ fn never(_: &u64, _: Sequence, _: bool) {
 }
 
 fn assert_fails<H>(running: Running<H>, stage: &str, sequence: Sequence) {
-    let failure: Failure = running.join().map(drop).expect_err("it fails");
+    let failure: Failure = join_failed(running);
     assert_eq!((failure.stage(), failure.sequence(), failure.is_panic()), (stage, sequence, false));
     assert_eq!(failure.cause().to_string(), "no disk");
 }
@@ -42,7 +42,7 @@ fn join_reports_an_error_of_stop() {
             < [ignore; 2] >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         drop(producer);
         assert_fails(running, "ignore", 1);
     });

@@ -2,13 +2,15 @@
 
 use std::cell::Cell;
 use std::ops::ControlFlow;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, within};
+use crate::common::{
+    Gate, Locked, Publishing, catch, drop_and_join, nothing, shared_list, start_built, start_changeable,
+    within,
+};
 use disruptor_pipeline::dynamic::{
     AddError, DynamicProducer, Handlers, Many, OnDrop, Poll, PollError, Stage, Stages,
 };
@@ -16,8 +18,6 @@ use disruptor_pipeline::wait::{Idle, Wait};
 use disruptor_pipeline::{
     Builder, Decision, Fault, Handler, HandlerResult, OnError, Running, Sequence, SpawnError,
 };
-
-fn nothing(_: &u64, _: Sequence, _: bool) {}
 
 /// A wait strategy that blocks at a gate on each poll.
 #[derive(Clone)]
@@ -45,7 +45,7 @@ fn a_halt_during_a_poll_ends_the_wait_of_a_producer() {
         let built = builder.build().expect("a valid pipeline");
         let (mut producer, running, mut pollers) = built.spawn_with_pollers().expect("it starts");
         let mut poller = pollers.take("poller").expect("it was declared");
-        (0..4).for_each(|value| _ = producer.publish(|event| *event = value).expect("there is room"));
+        producer.publish_values(0..4);
         let mut two = producer.clone();
         let waiting = thread::spawn(move || two.publish_batch(2, |_| ()).map_err(|error| error.to_string()));
         gate.reached();
@@ -58,9 +58,8 @@ fn a_halt_during_a_poll_ends_the_wait_of_a_producer() {
         gate.open();
         let ended = waiting.join().expect("nothing panics");
         assert!(ended.as_ref().is_err_and(|error| error.contains("halt")), "{ended:?}");
-        assert!(matches!(poller.poll(|_, _, _| ()), Err(PollError::Closed(_))));
-        drop((producer, poller));
-        running.join().expect("nothing fails");
+        assert!(matches!(poller.poll(nothing), Err(PollError::Closed(_))));
+        drop_and_join((producer, poller), running);
     });
 }
 
@@ -75,12 +74,11 @@ fn a_poller_accepts_any_limit_of_events() {
                 let (mut producer, running, mut pollers) = built.spawn_with_pollers().expect("it starts");
                 let mut poller = pollers.take("poller").expect("it was declared");
                 for most in [usize::MAX, isize::MAX as usize, 1 << 62, (1 << 62) - 1] {
-                    (0..4).for_each(|_| _ = producer.publish(|_| ()).expect("there is room"));
-                    let polled = poller.take(most).poll(|_, _, _| ()).expect("it is open");
+                    producer.publish_blanks(4);
+                    let polled = poller.take(most).poll(nothing).expect("it is open");
                     assert_eq!(polled, Poll::Handled(4), "of at most {most}");
                 }
-                drop((producer, poller));
-                running.join().expect("nothing fails");
+                drop_and_join((producer, poller), running);
             });
         };
     }
@@ -93,10 +91,7 @@ fn started(wait: impl Wait + Clone) -> (DynamicProducer<u64>, Running<Handlers>,
     let mut builder = Builder::single(8, u64::default);
     builder.wait(wait);
     builder.handle_events_with([Stage::new("first", nothing)]);
-    let built = builder.build().expect("a valid pipeline");
-    let stages = built.stages();
-    let (producer, running) = built.spawn().expect("it starts");
-    (producer, running, stages)
+    start_changeable(builder)
 }
 
 /// Runs `add`, which panics, and asserts that the pipeline has the same stages as before and continues.
@@ -106,9 +101,9 @@ fn check_failed_addition(wait: impl Wait + Clone, add: impl FnOnce(&Stages<u64>)
         let before = stages.topology().to_string();
         add(&stages);
         assert_eq!(stages.topology().to_string(), before);
-        (0..100).for_each(|_| _ = producer.publish(|_| ()).expect("nothing fails"));
+        producer.publish_blanks(100);
         stages.add(Stage::new("added", nothing)).expect("the name is free");
-        (0..100).for_each(|_| _ = producer.publish(|_| ()).expect("nothing fails"));
+        producer.publish_blanks(100);
         running.halt().expect("nothing fails");
     });
 }
@@ -167,7 +162,7 @@ fn a_policy_that_panics_in_clone_leaves_the_pipeline_unchanged() {
     let idle = PanicsOnCloneOnceSet(Arc::default());
     check_failed_addition(idle, |stages| {
         let pool = Stage::pool("added", [nothing; 2]).on_error(PanicsOnClone);
-        catch_unwind(AssertUnwindSafe(|| stages.add(pool))).expect_err("it panics");
+        catch(|| stages.add(pool)).expect_err("it panics");
     });
 }
 
@@ -177,9 +172,9 @@ fn a_wait_that_panics_in_clone_leaves_the_pipeline_unchanged() {
     check_failed_addition(PanicsOnCloneOnceSet(Arc::clone(&armed)), move |stages| {
         armed.store(true, Ordering::Relaxed);
         let added = || _ = stages.add(Stage::new("added", nothing));
-        catch_unwind(AssertUnwindSafe(added)).expect_err("it panics");
+        catch(added).expect_err("it panics");
         let polled = || _ = stages.poller("added", OnDrop::End);
-        catch_unwind(AssertUnwindSafe(polled)).expect_err("it panics");
+        catch(polled).expect_err("it panics");
         armed.store(false, Ordering::Relaxed);
     });
 }
@@ -190,7 +185,7 @@ fn a_refused_stage_that_panics_on_drop_leaves_the_pipeline_unchanged() {
         let refused = stages.add(Stage::new("added", nothing).core(100_000));
         assert!(matches!(refused, Err(AddError::Spawn(SpawnError::NoSuchCore { .. }))), "{refused:?}");
         let bad = Stage::new("added", PanicsOnDrop).core(100_000);
-        catch_unwind(AssertUnwindSafe(|| stages.add(bad))).expect_err("it panics");
+        catch(|| stages.add(bad)).expect_err("it panics");
     });
 }
 
@@ -231,18 +226,18 @@ struct Stuck {
 }
 
 fn fill_ring_and_panic() -> Stuck {
-    let (work, seen) = (Gate::default(), Arc::new(Mutex::new(Vec::new())));
+    let (work, seen) = (Gate::default(), shared_list());
     let wait = PanicsOnMarkedThreads { bad: Gate::default(), good: Gate::default() };
     let mut builder = Builder::multi(4, u64::default);
     builder.producer_wait(wait.clone());
     let (hold, sees) = (work.clone(), Arc::clone(&seen));
     let handler = move |event: &u64, _: Sequence, _: bool| {
         hold.pass();
-        sees.lock().expect("not poisoned").push(*event);
+        sees.locked().push(*event);
     };
     builder.handle_events_with([Stage::new("work", handler).batch(1)]);
-    let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
-    (0..4).for_each(|value| _ = producer.publish(|event| *event = value).expect("there is room"));
+    let (mut producer, running) = start_built(builder);
+    producer.publish_values(0..4);
     let waits = |value: u64, panics: bool| {
         let mut producer = producer.clone();
         thread::spawn(move || {
@@ -273,10 +268,9 @@ fn a_panic_in_one_producers_wait_loses_no_event_of_others() {
         work.open();
         assert_eq!(behind.join().expect("nothing panics"), Ok(5));
         panicking.join().expect_err("its wait panics");
-        producer.publish(|event| *event = 300).expect("it is open");
-        drop(producer);
-        running.join().expect("nothing fails");
-        assert_eq!(*seen.lock().expect("not poisoned"), [0, 1, 2, 3, 200, 300]);
+        producer.publish_value(300);
+        drop_and_join(producer, running);
+        assert_eq!(*seen.locked(), [0, 1, 2, 3, 200, 300]);
     });
 }
 
@@ -288,7 +282,6 @@ fn a_halt_ends_producers_that_wait_behind_a_panicked_one() {
         panicking.join().expect_err("its wait panics");
         behind.join().expect("nothing panics").expect_err("it is halted");
         work.open();
-        drop(producer);
-        running.join().expect("nothing fails");
+        drop_and_join(producer, running);
     });
 }

@@ -1,10 +1,12 @@
 //! What happens after a handler returns an error: skip, retry, stop, or a decision by a closure.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, Mutex};
+use std::panic::resume_unwind;
+use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{Gate, until, within};
+use crate::common::{
+    Gate, Locked, Publishing, catch, drop_and_join, join_failed, shared_list, until, within,
+};
 use disruptor_pipeline::{Decision, Fault, Handler, HandlerResult, Sequence, disruptor};
 
 /// A handler that records its calls and fails a given number of times on selected events. A gate blocks it at
@@ -60,26 +62,26 @@ macro_rules! six_events {
     ($at:expr, $($policy:tt)*) => {
         within("six events", || {
             let (work, gate) = FailingHandler::at(&$at);
-            let after = Arc::new(Mutex::new(Vec::new()));
+            let after = shared_list();
             let seen = Arc::clone(&after);
             let pipeline = disruptor! {
                 event: i64;
                 ring: 8;
                 work { on_error: $($policy)* };
-                after(sequence) = move |n| seen.lock().expect("not poisoned").push(n);
+                after(sequence) = move |n| seen.locked().push(n);
                 < work -> after >
             };
             let (mut producer, running) = pipeline.spawn().expect("starts");
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
             gate.reached();
-            (1..6).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+            producer.publish_sequences(1..6);
             gate.open();
             drop(producer);
             let monitor = running.monitor();
             let (handlers, ended) = running.finish();
             let skipped = monitor.stage("work").expect("there is one").skipped;
             assert_eq!(monitor.stage("after").expect("there is one").skipped, 0);
-            let after = after.lock().expect("not poisoned").clone();
+            let after = after.locked().clone();
             let failure = ended.err().map(|failure| failure.to_string());
             Outcome { calls: handlers.work.calls(), after, skipped, failure }
         })
@@ -171,7 +173,7 @@ fn a_policy_can_decide_by_the_type_of_the_error() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let _ = (0..2).try_for_each(|_| producer.publish(|_| {}).map(drop));
         drop(producer);
-        let failure = running.join().map(drop).expect_err("only the first error is retried");
+        let failure = join_failed(running);
         assert_eq!(failure.to_string(), "stage `work` failed at sequence 1: limit exceeded");
     });
 }
@@ -187,15 +189,15 @@ fn retry_gives_up_two_failing_events_of_one_batch() {
 
 #[test]
 fn retry_counts_the_tries_of_each_event() {
-    let faults = Arc::new(Mutex::new(Vec::new()));
+    let faults = shared_list();
     let seen = Arc::clone(&faults);
     let left = six_events!([(1, 2), (4, 1)], move |fault| {
         let told = format!("{} {} {} {}", fault.stage, fault.sequence, fault.error, fault.tries);
-        seen.lock().expect("not poisoned").push(told);
+        seen.locked().push(told);
         Decision::Retry(Duration::ZERO)
     });
     assert_eq!((left.calls.as_str(), left.failure), ("0. 1 1 1 2 3 4 1 2 3 4 5.", None));
-    assert_eq!(*faults.lock().expect("not poisoned"), ["work 1 no 1 1", "work 1 no 1 2", "work 4 no 4 1"]);
+    assert_eq!(*faults.locked(), ["work 1 no 1 1", "work 1 no 1 2", "work 4 no 4 1"]);
 }
 
 #[test]
@@ -210,7 +212,7 @@ fn a_panic_does_not_go_to_the_error_policy() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let _ = (0..3).try_for_each(|_| producer.publish(|_| {}).map(drop));
         drop(producer);
-        let failure = running.join().map(drop).expect_err("it has panicked");
+        let failure = join_failed(running);
         assert_eq!((failure.sequence(), failure.is_panic()), (1, true));
     });
 }
@@ -242,13 +244,13 @@ fn each_stage_has_its_own_copy_of_the_pipelines_policy() {
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let monitor = running.monitor();
-        (0..6).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("three skips are allowed"), n));
+        producer.publish_sequences(0..6);
         until("all have skipped", || monitor.stages().iter().all(|stage| stage.cursor == 6));
         let skipped = || monitor.stages().iter().map(|stage| stage.skipped).collect::<Vec<_>>();
         assert_eq!(skipped(), [3, 3, 3, 0]);
         let _ = (0..2).try_for_each(|_| producer.publish(|_| {}).map(drop));
         drop(producer);
-        let failure = running.join().map(drop).expect_err("the fourth skip is not allowed");
+        let failure = join_failed(running);
         assert_eq!((failure.stage(), failure.sequence()), ("a", 7));
         assert_eq!(skipped(), [3, 3, 3, 0]);
     });
@@ -273,7 +275,7 @@ fn a_halt_ends_an_endless_retry() {
                 < work -> after >
             };
             let (mut producer, running) = pipeline.spawn().expect("starts");
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
             tried.reached();
             running.halt().map(drop).expect("a halt is no failure");
             assert!(producer.publish(|_| {}).expect_err("closed").is_halted());
@@ -287,7 +289,7 @@ fn slices_are_skipped_and_retried_as_a_whole() {
     let retry = (1, 1, 0, vec![0..1, 1..4, 1..4, 4..5]);
     for (retries, mut failures, skipped, expected) in [skip, retry] {
         within("slices that fail", move || {
-            let (gate, calls) = (Gate::default(), Arc::new(Mutex::new(Vec::new())));
+            let (gate, calls) = (Gate::default(), shared_list());
             let (held, seen) = (gate.clone(), Arc::clone(&calls));
             let pipeline = disruptor! {
                 event: i64;
@@ -296,7 +298,7 @@ fn slices_are_skipped_and_retried_as_a_whole() {
                     on_error: retry(Retry::times(retries).then(Skip))
                 } = move |events, first| {
                     held.pass();
-                    seen.lock().expect("not poisoned").push(first..first + events.len() as i64);
+                    seen.locked().push(first..first + events.len() as i64);
                     if first > 0 && failures > 0 {
                         failures -= 1;
                         return Err("no");
@@ -306,18 +308,17 @@ fn slices_are_skipped_and_retried_as_a_whole() {
                 < work >
             };
             let (mut producer, running) = pipeline.spawn().expect("starts");
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
             gate.reached();
-            (1..4).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+            producer.publish_sequences(1..4);
             let monitor = running.monitor();
             gate.open();
             until("all stages have handled everything", || {
                 monitor.stage("work").is_some_and(|work| work.cursor == 4)
             });
-            producer.publish(|_| {}).expect("open");
-            drop(producer);
-            running.join().map(drop).expect("no failure is left");
-            assert_eq!(*calls.lock().expect("not poisoned"), expected);
+            producer.publish_blank();
+            drop_and_join(producer, running);
+            assert_eq!(*calls.locked(), expected);
             assert_eq!(monitor.stage("work").expect("there is one").skipped, skipped);
         });
     }
@@ -340,7 +341,7 @@ fn a_retry_omits_gaps() {
             < work >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         gate.reached();
         for n in 1..7 {
             let hole = n == 2 || n == 6;
@@ -349,7 +350,7 @@ fn a_retry_omits_gaps() {
                     resume_unwind(Box::new("a gap"))
                 }
             };
-            let told = catch_unwind(AssertUnwindSafe(|| producer.publish(write)));
+            let told = catch(|| producer.publish(write));
             assert_eq!(told.is_err(), hole);
         }
         gate.open();

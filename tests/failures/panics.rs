@@ -6,7 +6,7 @@ use std::io;
 use std::panic::{panic_any, resume_unwind};
 use std::sync::{Arc, Mutex};
 
-use crate::common::{Gate, until, until_ended, within};
+use crate::common::{Gate, Locked, Publishing, join_failed, until, until_ended, within};
 use disruptor_pipeline::{Cause, Decision, Failure, Handler, HandlerResult, Sequence, disruptor};
 
 /// A handler that passes each call to a closure and records it.
@@ -74,7 +74,7 @@ fn finish_returns_the_handlers_after_a_failure() {
         let (first, second) = (ScriptedHandler::new(failing_at("never")), ScriptedHandler::new(act));
         let pipeline = disruptor! { event: i64; ring: 8; second { batch: 1 }; < first -> second > };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        (0..4).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(0..4);
         gate.open();
         drop(producer);
         let (handlers, ended) = running.finish();
@@ -150,7 +150,7 @@ fn a_panic_in_an_error_policy_fails_the_stage_at_that_event() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let _ = (0..3).try_for_each(|_| producer.publish(|_| {}).map(drop));
         drop(producer);
-        let failure = running.join().map(drop).expect_err("failed");
+        let failure = join_failed(running);
         assert_eq!(failure.to_string(), "stage `work` panicked at sequence 1: undecided");
     });
 }
@@ -168,7 +168,7 @@ fn the_first_of_two_failures_is_reported() {
             < (b, c) -> d >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         gate_b.reached();
         gate_c.reached();
         let monitor = running.monitor();
@@ -178,7 +178,7 @@ fn the_first_of_two_failures_is_reported() {
         let closed = std::iter::repeat_with(|| producer.publish(|_| {})).find_map(Result::err);
         let closed = closed.expect("the pipeline is closed");
         gate_b.open();
-        let failure = running.join().map(drop).expect_err("failed");
+        let failure = join_failed(running);
         for told in [closed.failure().expect("failed"), &failure, &monitor.failure().expect("failed")] {
             assert_eq!(told.to_string(), "stage `c` panicked at sequence 0: c's");
         }
@@ -191,10 +191,10 @@ fn a_panic_payload_can_be_taken_once() {
         let pipeline =
             disruptor! { event: i64; work(sequence) = |n| if n == 0 { panic_any(vec![1, 2, 3]) }; < work > };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         let monitor = running.monitor();
         until("it has failed", || monitor.failure().is_some());
-        let failure = running.join().map(drop).expect_err("failed");
+        let failure = join_failed(running);
         let Cause::Panic(panic) = failure.cause() else { panic!("{failure:?}") };
         assert_eq!(panic.message(), "a panic without a message");
         let payload = panic.take_payload().expect("the first to ask gets it");
@@ -215,7 +215,7 @@ fn a_handlers_error_keeps_its_type() {
             < work >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         until_ended(&running.monitor());
         let closed = producer.publish(|_| {}).expect_err("the pipeline is closed");
         let told = "the pipeline is closed: stage `work` failed at sequence 0: no space";
@@ -223,7 +223,7 @@ fn a_handlers_error_keeps_its_type() {
         let failure = std::error::Error::source(&closed).expect("a closing failure");
         let error = failure.source().expect("its error").downcast_ref::<io::Error>().expect("the same");
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        running.join().map(drop).expect_err("failed");
+        join_failed(running);
     });
 }
 
@@ -261,18 +261,18 @@ fn a_failure_cause_that_panics_on_drop_does_not_hang_the_pipeline() {
                 event: i64;
                 b(sequence) = |_| Err::<(), _>("b's");
                 c(sequence) = move |_| { held_c.pass(); fail() };
-                d(sequence) = move |_| *seen_by_d.lock().expect("not poisoned") += 1;
+                d(sequence) = move |_| *seen_by_d.locked() += 1;
                 < (b, c) -> d >
             };
             let (mut producer, running) = pipeline.spawn().expect("starts");
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
             gate_c.reached();
             let monitor = running.monitor();
             until("b has failed", || monitor.failure().is_some());
             gate_c.open();
             until_ended(&monitor);
-            assert_eq!(running.join().map(drop).expect_err("failed").stage(), "b");
-            assert_eq!(*seen.lock().expect("not poisoned"), 0);
+            assert_eq!(join_failed(running).stage(), "b");
+            assert_eq!(*seen.locked(), 0);
         });
     }
 }
@@ -289,7 +289,7 @@ fn a_policy_that_stops_reports_the_handlers_error() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let _ = (0..4).try_for_each(|_| producer.publish(|_| {}).map(drop));
         drop(producer);
-        let failure = running.join().map(drop).expect_err("failed");
+        let failure = join_failed(running);
         assert_eq!(failure.to_string(), "stage `work` failed at sequence 2: no");
     });
 }

@@ -1,11 +1,13 @@
 //! A pipeline that ends drops the events in its ring, even while producers are still alive.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 
-use crate::common::{Gate, until, within};
+use crate::common::{
+    Gate, Publishing, catch, drop_and_join, join_failed, join_stages, nothing, until, within,
+};
 use disruptor_pipeline::dynamic::{OnDrop, Stage};
 use disruptor_pipeline::{Builder, PollError, Sequence, disruptor};
 
@@ -63,14 +65,14 @@ macro_rules! check_events_are_dropped {
 
 #[test]
 fn the_end_drops_the_events_of_a_single_producer() {
-    check_events_are_dropped!(single, |running| running.join().map(drop).expect_err("it fails"));
+    check_events_are_dropped!(single, |running| join_failed(running));
     check_events_are_dropped!(single, |running| running.halt());
     check_events_are_dropped!(single, |running| running);
 }
 
 #[test]
 fn the_end_drops_the_events_of_several_producers() {
-    check_events_are_dropped!(multi, |running| running.join().map(drop).expect_err("it fails"));
+    check_events_are_dropped!(multi, |running| join_failed(running));
     check_events_are_dropped!(multi, |running| running.halt());
     check_events_are_dropped!(multi, |running| running);
 }
@@ -101,7 +103,7 @@ macro_rules! write_after_the_end {
                 until("it has ended", || running.monitor().stages()[0].ended);
                 with_answer(&answer)(request);
             });
-            running.join().map(drop).expect("nothing fails");
+            join_stages(running);
             assert_eq!((published.expect("it was granted"), references(&answer)), (0, 0));
 
             let (mut producer, running) = start();
@@ -159,7 +161,7 @@ fn events_of_several_producers_that_are_published_after_the_end_are_dropped_at_o
         });
         until("it has claimed", || running.monitor().published() == 5);
         gate.open();
-        running.join().map(drop).expect_err("it fails");
+        join_failed(running);
         assert!(waits.join().expect("no panic"));
         until("all but the claim's are dropped", || references(&answer) == 0);
         claim.iter_mut().for_each(with_answers(&answer));
@@ -178,16 +180,16 @@ fn an_event_whose_write_panics_after_the_end_is_dropped() {
             disruptor! { event: Request; ring: 4; producers: multi; ignore(&*) = |_| {}; < ignore > };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let monitor = running.monitor();
-        let told = catch_unwind(AssertUnwindSafe(|| {
+        let told = catch(|| {
             producer.publish(|request| {
                 monitor.halt();
                 until("it has ended", || monitor.stages()[0].ended);
                 with_answer(&answer)(request);
                 resume_unwind(Box::new("given up"));
             })
-        }));
+        });
         assert!(told.is_err());
-        running.join().map(drop).expect("nothing fails");
+        join_stages(running);
         until("it is dropped", || references(&answer) == 0);
     });
 }
@@ -207,7 +209,7 @@ fn events_stay_until_the_poller_has_ended() {
             running.halt().map(drop).expect("nothing fails");
             assert_eq!(references(&answer), 3);
             if is_polled {
-                assert!(matches!(audit.poll(|_, _, _| ()), Err(PollError::Closed(_))));
+                assert!(matches!(audit.poll(nothing), Err(PollError::Closed(_))));
             } else {
                 drop(audit);
             }
@@ -238,7 +240,7 @@ fn a_built_pipeline_with_removed_stages_drops_its_events_at_the_end() {
         monitor.halt();
         assert_eq!(references(&answer), 5);
         gate.open();
-        running.join().map(drop).expect("nothing fails");
+        join_stages(running);
         until("the events are dropped", || references(&answer) == 0);
         assert!(stages.add(Stage::new("late", |_: &Request, _: Sequence, _: bool| {})).is_err());
     });
@@ -268,7 +270,7 @@ fn events_whose_destructors_panic_are_dropped_exactly_once() {
             < a + b >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        (0..3).for_each(|_| producer.publish(|_| {}).map(drop).expect("open"));
+        producer.publish_blanks(3);
         running.halt().map(drop).expect("nothing fails");
         // Events in free slots haven't been dropped yet, because the producer could still write to those
         // slots. They are dropped together with the producer.
@@ -296,8 +298,7 @@ fn a_monitor_does_not_keep_events_alive() {
         for _ in 0..3 {
             producer.publish(|event| *event = Some(sender.clone())).expect("open");
         }
-        drop((producer, sender));
-        running.join().map(drop).expect("nothing fails");
+        drop_and_join((producer, sender), running);
         assert_eq!(results.into_iter().collect::<Vec<_>>(), [0, 1, 2]);
         assert_eq!(monitor.published(), 3);
     });

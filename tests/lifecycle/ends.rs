@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Publishing, catch, drop_and_join, join_stages, shared_counter, until, within};
 use disruptor_pipeline::wait::{Idle, Wait};
 use disruptor_pipeline::{Handler, HandlerResult, JoinError, Monitor, disruptor};
 
@@ -42,7 +42,7 @@ fn dropping_a_second_failures_error_can_read_the_first_failure() {
         let (left, right) = (failing(&monitor, &gate), failing(&monitor, &gate));
         let (mut producer, running) = disruptor! { < (left, right) > }.spawn().expect("it starts");
         monitor.set(running.monitor()).expect("set once");
-        producer.publish(|event| *event = 1).expect("open");
+        producer.publish_value(1);
         gate.open();
         let failure = running.drain().map(drop).expect_err("both fail");
         assert_eq!(failure.cause().to_string(), "curious");
@@ -73,7 +73,7 @@ fn a_drain_ends_the_wait_of_a_producer_on_a_full_ring() {
         told.recv().expect("the producer is told, though the handler does not move");
         gate.open();
         publishing.join().expect("no panic");
-        running.join().map(drop).expect("nothing fails");
+        join_stages(running);
     });
 }
 
@@ -84,7 +84,7 @@ fn dropping_an_overdue_pipeline_does_not_wait() {
         let held = gate.clone();
         let handle = move |_: &i64, _: i64, _: bool| held.pass();
         let (mut producer, running) = disruptor! { < handle > }.spawn().expect("it starts");
-        producer.publish(|event| *event = 1).expect("open");
+        producer.publish_value(1);
         gate.reached();
         let monitor = running.monitor();
         let late = running.halt_within(Duration::from_millis(10)).map(drop);
@@ -118,13 +118,12 @@ impl Wait for LimitedClones {
 fn a_failed_clone_of_a_producer_does_not_delay_the_end() {
     within("the end after a failed clone", || {
         let handle = |_: &i64, _: i64, _: bool| {};
-        let wait = LimitedClones(Arc::new(AtomicI64::new(0)));
+        let wait = LimitedClones(shared_counter());
         let (producer, running) =
             disruptor! { producers: multi; producer_wait: wait; < handle > }.spawn().expect("it starts");
-        let cloned = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| producer.clone()));
+        let cloned = catch(|| producer.clone());
         assert!(cloned.is_err());
-        drop(producer);
-        running.join().map(drop).expect("nothing fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -132,7 +131,7 @@ fn a_failed_clone_of_a_producer_does_not_delay_the_end() {
 fn claims_from_before_a_drain_are_published_and_handled() {
     within("claims that wait during a drain", || {
         let gate = Gate::default();
-        let (held, count) = (gate.clone(), Arc::new(AtomicI64::new(0)));
+        let (held, count) = (gate.clone(), shared_counter());
         let counted = Arc::clone(&count);
         let handle = move |_: &i64, _: i64, _: bool| {
             held.pass();
@@ -142,7 +141,7 @@ fn claims_from_before_a_drain_are_published_and_handled() {
         let (mut producer, running) = pipeline.spawn().expect("it starts");
         let monitor = running.monitor();
         for _ in 0..2 {
-            producer.publish(|event| *event = 1).expect("there is room");
+            producer.publish_value(1);
         }
         gate.reached();
         let pending: Vec<_> = (0..3)
@@ -158,7 +157,7 @@ fn claims_from_before_a_drain_are_published_and_handled() {
         for publishing in pending {
             publishing.join().expect("no panic").expect("claimed before the drain");
         }
-        running.join().map(drop).expect("nothing fails");
+        join_stages(running);
         assert_eq!(count.load(Ordering::Relaxed), 5);
     });
 }

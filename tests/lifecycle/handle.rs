@@ -12,7 +12,7 @@ use std::time::Duration;
 use disruptor_pipeline::dynamic::{self, Poll};
 use disruptor_pipeline::{Cause, JoinError, OwnRing, PollError, RunError, disruptor};
 
-use crate::common::{LONG, until, within};
+use crate::common::{LONG, Publishing, join_failed, join_stages, nothing, until, within};
 
 /// A handler that isn't `Sync`.
 fn counts() -> impl FnMut(&u64, i64, bool) + Send + 'static {
@@ -65,7 +65,7 @@ fn threads_can_share_a_running_pipeline() {
         let watcher = Arc::clone(&running);
         let watches =
             thread::spawn(move || until("it is handled", || watcher.monitor().stages()[0].cursor == 1));
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         watches.join().expect("no panic");
         drop(producer);
         Arc::into_inner(running).expect("the last").join().map(drop).expect("nothing fails");
@@ -98,8 +98,8 @@ fn a_thread_that_publishes_and_polls_gets_an_error_when_the_ring_is_full() {
     within("one thread", || {
         let pipeline = disruptor! { event: u64; ring: 8; frame { poll: release }; < frame > };
         let (mut producer, running, mut pollers) = pipeline.spawn_with_pollers().expect("starts");
-        producer.publish(|_| {}).expect("there is room");
-        assert_eq!(pollers.frame.poll(|_, _, _| ()).expect("it is there"), Poll::Handled(1));
+        producer.publish_blank();
+        assert_eq!(pollers.frame.poll(nothing).expect("it is there"), Poll::Handled(1));
         let closed = (0..9).find_map(|n| producer.publish(|event| *event = n).err());
         let closed = closed.expect("the ninth would wait for the poll below");
         assert_eq!((closed.stage(), closed.sequence()), (Some("frame"), Some(1)));
@@ -112,8 +112,8 @@ fn a_thread_that_publishes_and_polls_gets_an_error_when_the_ring_is_full() {
             Poll::Handled(8)
         );
         assert_eq!(seen, [0, 1, 2, 3, 4, 5, 6, 7]);
-        assert!(matches!(pollers.frame.poll(|_, _, _| ()), Err(PollError::Closed(_))));
-        running.join().map(drop).expect_err("it has failed");
+        assert!(matches!(pollers.frame.poll(nothing), Err(PollError::Closed(_))));
+        join_failed(running);
     });
 }
 
@@ -124,16 +124,16 @@ fn a_producer_waits_for_a_poller_on_another_thread() {
         let pipeline = disruptor! { event: u64; ring: 4; frame { poll: release }; < frame > };
         let (mut producer, running, pollers) = pipeline.spawn_with_pollers().expect("starts");
         let mut frame = pollers.frame;
-        assert_eq!(frame.poll(|_, _, _| ()).expect("open"), Poll::Idle);
+        assert_eq!(frame.poll(nothing).expect("open"), Poll::Idle);
         let polls = thread::spawn(move || {
             let mut seen = 0;
             while frame.poll_within(LONG, |_, _, _| seen += 1).is_ok() {}
             seen
         });
-        (0..100).for_each(|n| producer.publish(|event| *event = n).map(drop).expect("it is polled"));
+        producer.publish_values(0..100);
         drop(producer);
         assert_eq!(polls.join().expect("no panic"), 100);
-        running.join().map(drop).expect("nothing fails");
+        join_stages(running);
     });
 }
 
@@ -149,10 +149,10 @@ fn a_channel_closes_when_the_stage_that_sends_to_it_ends() {
         }
         .spawn()
         .expect("starts");
-        (0..4).for_each(|n| producer.publish(|event| *event = n).map(drop).expect("open"));
+        producer.publish_values(0..4);
         drop(producer);
         assert_eq!(results.into_iter().collect::<Vec<_>>(), [0, 1, 4, 9]);
-        running.join().map(drop).expect("nothing fails");
+        join_stages(running);
     });
 }
 
@@ -170,7 +170,7 @@ fn child() {
         thread::sleep(Duration::from_secs(4));
         monitor.drain();
     });
-    running.join().map(drop).expect("nothing fails");
+    join_stages(running);
     drop(producer);
 }
 

@@ -7,7 +7,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 #[cfg(target_os = "linux")]
-use crate::common::Gate;
+use crate::common::{
+    Gate, Publishing, drop_and_join, join_failed, join_stages, nothing, shared_counter, start_built,
+};
 use crate::common::{until, within};
 use disruptor_pipeline::wait::Wait;
 use disruptor_pipeline::{Handler, HandlerMut, HandlerResult, Sequence, disruptor};
@@ -73,7 +75,7 @@ macro_rules! check_idle_threads_park {
             until_parked(3, &prefix);
             gate.open();
             publishing.join().expect("no panic").expect("no stage fails");
-            running.join().map(drop).expect("no stage fails");
+            join_stages(running);
         })
     };
 }
@@ -99,19 +101,18 @@ fn idle_threads_with_the_default_wait_use_no_processor_time() {
         let declared = disruptor! { event: i64; audit(&*) { poll: release }; < audit > };
         let (producer, running, mut pollers) = declared.spawn_with_pollers().expect("starts");
         let polling = thread::Builder::new().name("waits-poller".into());
-        let polling = polling.spawn(move || while pollers.audit.poll_within(QUIET, |_, _, _| {}).is_ok() {});
+        let polling = polling.spawn(move || while pollers.audit.poll_within(QUIET, nothing).is_ok() {});
         let declared = disruptor! { event: i64; audit(&*) { poll: release }; < audit > };
         let (other_producer, other_running, other) = declared.spawn_with_pollers().expect("starts");
         let several = thread::Builder::new().name("waits-several".into());
         let several = several.spawn(move || {
             let mut pollers = [other.audit];
-            while disruptor_pipeline::Poller::poll_all_within(&mut pollers, QUIET * 9, |_, _, _| {}).is_ok() {
-            }
+            while disruptor_pipeline::Poller::poll_all_within(&mut pollers, QUIET * 9, nothing).is_ok() {}
         });
         let mut builder = disruptor_pipeline::Builder::single(8, i64::default);
         let stage = disruptor_pipeline::dynamic::Stage::new("waits-stage", |_: &i64, _: i64, _: bool| {});
         builder.handle_events_with([stage]);
-        let (built, built_running) = builder.build().expect("sound").spawn().expect("starts");
+        let (built, built_running) = start_built(builder);
 
         until_parked(3, "waits-");
 
@@ -120,7 +121,7 @@ fn idle_threads_with_the_default_wait_use_no_processor_time() {
             thread.expect("a thread").join().expect("no panic");
         }
         other_running.join().map(drop).expect("no failure");
-        running.join().map(drop).expect("no failure");
+        join_stages(running);
         built_running.join().map(drop).expect("no failure");
     });
 }
@@ -140,7 +141,7 @@ fn every_way_to_end_works_while_all_threads_wait(wait: impl Wait + Clone) {
                     < a -> b >
                 };
                 let (mut producer, running) = pipeline.spawn().expect("starts");
-                producer.publish(|_| {}).expect("open");
+                producer.publish_blank();
                 let monitor = running.monitor();
                 until("it is handled", || monitor.stages().iter().all(|stage| stage.cursor == 1));
                 // Gives the threads time to park. The pipeline must end either way.
@@ -157,7 +158,7 @@ fn every_way_to_end_works_while_all_threads_wait(wait: impl Wait + Clone) {
             .expect("no failure"));
         idle!(|_producer, running| disruptor_pipeline::Running::halt(running).map(drop).expect("no failure"));
         idle!(|mut producer: disruptor_pipeline::Producer<_, _, _, _>, running| {
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
             let failure = disruptor_pipeline::Running::join(running).map(drop).expect_err("it has failed");
             assert_eq!((failure.stage(), failure.sequence()), ("a", 1));
         });
@@ -194,7 +195,7 @@ macro_rules! ping_pong {
             let (mut there, there_running) = there.spawn().expect("starts");
             let mut spread = 1_u64;
             for round in 0..$rounds {
-                there.publish(|_| {}).expect("open");
+                there.publish_blank();
                 until("it comes back", || pong.load(Ordering::Acquire) == round);
                 // Varies the timing, so that the next event sometimes arrives between the stage's last poll
                 // and its parking.
@@ -238,13 +239,12 @@ fn different_blocking_waits_work_in_one_pipeline() {
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         for n in 0..20_000 {
-            assert_eq!(producer.publish(|_| {}).expect("open"), n);
+            assert_eq!(producer.publish_blank(), n);
             if n % 64 == 0 {
                 thread::sleep(Duration::from_micros(50));
             }
         }
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
     });
 }
 
@@ -319,8 +319,7 @@ fn handlers_learn_of_timeouts() {
             });
             assert_eq!([&a, &b, &c].map(|told| told.next.load(Ordering::Relaxed)), [published; 3]);
         }
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
         assert_eq!(d.timeouts(), 0);
     });
 }
@@ -337,11 +336,10 @@ fn handlers_get_no_timeout_while_events_flow() {
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         (0..100).for_each(|_| {
-            producer.publish(|_| {}).map(drop).expect("open");
+            producer.publish_blank();
             thread::sleep(Duration::from_micros(100));
         });
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
         assert_eq!((told.timeouts(), told.events.load(Ordering::Relaxed)), (0, 100));
     });
 }
@@ -366,7 +364,7 @@ fn a_panic_in_on_timeout_fails_the_stage() {
             // The monitor can show the failure just before the producer learns of it.
             let closed = std::iter::repeat_with(|| producer.publish(|_| {})).find_map(Result::err);
             assert_eq!(closed.expect("the pipeline is closed").stage(), Some(panics));
-            let failure = running.join().map(drop).expect_err("it has failed");
+            let failure = join_failed(running);
             assert!(failure.is_panic());
         });
     }
@@ -391,11 +389,10 @@ fn the_timeout_option_tells_closures_of_timeouts() {
             < a + b -> [c; 2] >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).map(drop).expect("open");
+        producer.publish_blank();
         let timeouts = || told.each_ref().map(|told| told.load(Ordering::Relaxed));
         until("all handlers get timeouts", || timeouts().iter().all(|count| *count >= 10));
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
     });
 }
 
@@ -404,7 +401,7 @@ fn the_timeout_option_tells_closures_of_timeouts() {
 #[test]
 fn event_is_handled_while_the_next_one_is_written() {
     within("slow writes", || {
-        let handled = Arc::new(AtomicI64::new(0));
+        let handled = shared_counter();
         let count = Arc::clone(&handled);
         let pipeline = disruptor! {
             event: i64;
@@ -422,7 +419,6 @@ fn event_is_handled_while_the_next_one_is_written() {
         producer.publish_each(64, |_, index| write_slowly(index)).expect("open");
         producer.publish_batches(64, 2, |_, first| write_slowly(64 + first)).expect("open");
         producer.claim(1).expect("open").publish();
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
     });
 }

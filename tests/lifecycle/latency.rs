@@ -3,7 +3,7 @@
 use disruptor_pipeline::dynamic::Stage;
 use disruptor_pipeline::{Builder, Monitor, Sequence, disruptor};
 
-use crate::common::within;
+use crate::common::{Publishing, nothing, start_built, within};
 
 const EVENTS: u64 = 40_000;
 
@@ -41,7 +41,7 @@ macro_rules! measure {
                 while published < EVENTS && producer.try_publish(|event| *event = 1).is_ok() {
                     published += 1;
                 }
-                pollers.audit.poll(|_, _, _| {}).expect("open");
+                pollers.audit.poll(nothing).expect("open");
                 std::thread::yield_now();
             }
             producer.monitor()
@@ -53,8 +53,7 @@ macro_rules! measure {
 
 #[test]
 fn every_kind_of_stage_is_measured() {
-    within("one producer", || measure!(single));
-    within("several producers", || measure!(multi));
+    with_each_producer_kind!(measure);
 }
 
 #[test]
@@ -65,7 +64,7 @@ fn a_builder_measures_only_if_it_is_asked_to() {
             builder
                 .latency(is_wanted)
                 .handle_events_with([Stage::new("work", |_: &u64, _: Sequence, _: bool| {})]);
-            let (mut producer, running) = builder.build().expect("valid").spawn().expect("starts");
+            let (mut producer, running) = start_built(builder);
             producer.publish_each(EVENTS as usize / 2, |_, _| {}).expect("open");
             producer.publish_batches(EVENTS as usize / 2, 7, |_, _| {}).expect("open");
             let monitor = running.monitor();
@@ -93,7 +92,7 @@ fn a_trickle_after_a_burst_is_sampled() {
         producer.publish_each(published, |_, _| ()).expect("open");
         for _ in 0..5 {
             std::thread::sleep(std::time::Duration::from_millis(2));
-            producer.publish(|_| ()).expect("open");
+            producer.publish_blank();
             published += 1;
             crate::common::until("the event", || monitor.stages()[0].cursor == published as Sequence);
         }

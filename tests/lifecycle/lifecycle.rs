@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, LONG, until, until_ended, within};
+use crate::common::{
+    Gate, LONG, Publishing, drop_and_join, join_stages, shared_counter, until, until_ended, within,
+};
 use disruptor_pipeline::wait::Wait;
 use disruptor_pipeline::{
     BatchError, Closed, Handler, HandlerResult, JoinError, Sequence, TryBatchError, TryPublishError,
@@ -60,14 +62,6 @@ macro_rules! assert_closed {
     }};
 }
 
-/// Runs a scenario with a single producer and with several.
-macro_rules! with_each_producer_kind {
-    ($scenario:ident) => {
-        within(concat!(stringify!($scenario), ", single"), || $scenario!(single));
-        within(concat!(stringify!($scenario), ", multi"), || $scenario!(multi));
-    };
-}
-
 /// Starts two stages in a ring of 64, the first with batches of up to 4, and publishes 30 events.
 macro_rules! publish_thirty_events {
     ($first:ident -> $second:ident, $producers:ident) => {{
@@ -80,10 +74,10 @@ macro_rules! publish_thirty_events {
             < first -> second >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         // If a gate blocks the stage at the first event, that event forms its own batch.
         $first.gates.iter().take(1).for_each(|(_, gate)| gate.reached());
-        (1..30).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(1..30);
         (producer, running)
     }};
 }
@@ -115,7 +109,7 @@ macro_rules! halt {
         monitor.halt();
         assert!(assert_closed!(producer).is_halted());
         middle.open();
-        running.join().map(drop).expect("no stage fails");
+        join_stages(running);
         // The first stage has handled two batches: event 0, and the events 1 to 4.
         assert_eq!((first.handled(), second.handled()), (5, 1));
         assert!(assert_closed!(producer).is_halted() && !monitor.is_open());
@@ -147,7 +141,7 @@ macro_rules! halt_during_a_write {
         until_ended(&running.monitor());
         assert_eq!(first.handled(), 5);
         assert!(assert_closed!(producer).is_halted());
-        running.join().map(drop).expect("no stage fails");
+        join_stages(running);
     }};
 }
 
@@ -221,14 +215,13 @@ fn dropping_the_last_producer_ends_the_pipeline() {
         let (first, second) = (Count::default(), Count::default());
         let (mut producer, running) = publish_thirty_events!(first -> second, multi);
         let mut clone = producer.clone();
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         drop(producer);
         let again = clone.clone();
-        clone.publish(|_| {}).expect("still open");
+        clone.publish_blank();
         drop(clone);
         assert!(running.monitor().is_open());
-        drop(again);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(again, running);
         assert_eq!((first.handled(), second.handled()), (32, 32));
     });
 }
@@ -250,7 +243,7 @@ macro_rules! halt_while_producers_wait {
             < work >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        (0..2).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(0..2);
         $(let mut $clone = producer.clone();)*
         let blocked = [
             thread::spawn(move || producer.publish(|_| {}).map(drop)),
@@ -268,7 +261,7 @@ macro_rules! halt_while_producers_wait {
         let monitor = running.monitor();
         gate.open();
         until_ended(&monitor);
-        running.join().map(drop).expect("no stage fails");
+        join_stages(running);
         assert_eq!(count.handled(), 1);
     }};
 }
@@ -298,7 +291,7 @@ fn a_timed_drain_does_not_wait_for_thread_locals_to_be_destroyed() {
         static SLOW: std::cell::RefCell<Option<Slow>> = const { std::cell::RefCell::new(None) };
     }
     within("thread locals", || {
-        let over = Arc::new(AtomicI64::new(0));
+        let over = shared_counter();
         let held = Arc::clone(&over);
         let pipeline = disruptor! {
             event: i64;
@@ -306,7 +299,7 @@ fn a_timed_drain_does_not_wait_for_thread_locals_to_be_destroyed() {
             < work >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         let ended = running.drain_within(LONG);
         assert!(ended.is_ok(), "the stage has ended, and its handlers are given back");
         over.store(1, Ordering::Relaxed);

@@ -1,6 +1,6 @@
 //! What a pipeline reports about itself: counters, batch sizes, and snapshots in every state.
 
-use crate::common::{Gate, until, until_ended, within};
+use crate::common::{Gate, Publishing, drop_and_join, join_failed, until, until_ended, within};
 use disruptor_pipeline::{Monitor, Sequence, Snapshot, StageCounters, StateSnapshot, disruptor};
 
 fn counters(monitor: &Monitor, stage: &str) -> StageCounters {
@@ -30,13 +30,11 @@ fn counters_include_events_batches_and_batch_sizes() {
         let (monitor, _) = pipeline
             .run(|producer| {
                 let monitor = producer.monitor();
-                producer.publish(|_| {}).expect("open");
+                producer.publish_blank();
                 gate.reached();
                 // A batch counts only when it has ended.
                 assert_eq!(counters(&monitor, "first").batches, 0);
-                for _ in 0..20 {
-                    producer.publish(|_| {}).expect("open");
-                }
+                producer.publish_blanks(20);
                 gate.open();
                 until("all is handled", || monitor.stage("last").expect("a stage").cursor == 21);
                 monitor
@@ -107,7 +105,7 @@ fn counters_include_waits_and_parks() {
                 // The stage parks once, and stays parked until an event arrives.
                 until("it parks", || counters(&monitor, "blocks").parks == 1);
                 for event in 1..=3 {
-                    producer.publish(|_| {}).expect("open");
+                    producer.publish_blank();
                     until("it parks again", || counters(&monitor, "blocks").parks > event);
                 }
                 let blocks = counters(&monitor, "blocks");
@@ -132,11 +130,8 @@ fn counters_include_faults_retries_and_skips() {
         };
         let (producer, running) = pipeline.spawn().expect("it starts");
         let (mut producer, monitor) = (producer, running.monitor());
-        for _ in 0..30 {
-            producer.publish(|_| {}).expect("open");
-        }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        producer.publish_blanks(30);
+        drop_and_join(producer, running);
         let fails = counters(&monitor, "fails");
         assert_eq!((fails.faults, fails.retries, fails.skipped), (9, 6, 3));
         assert_eq!(fails.events, 30, "an event is counted once, however often it is tried");
@@ -150,11 +145,8 @@ fn shard_workers_share_their_counters() {
         let (producer, running) =
             disruptor! { event: i64; ring: 16; < [work; 3] > }.spawn().expect("it starts");
         let (mut producer, monitor) = (producer, running.monitor());
-        for _ in 0..100 {
-            producer.publish(|_| {}).expect("open");
-        }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        producer.publish_blanks(100);
+        drop_and_join(producer, running);
         let work = counters(&monitor, "work");
         assert_eq!(work.events, 100);
         assert_eq!(work.batches, work.batch_sizes.total());
@@ -173,8 +165,7 @@ fn counters_omit_gaps() {
             let publish = std::panic::AssertUnwindSafe(|| producer.publish(write));
             assert_eq!(std::panic::catch_unwind(publish).is_err(), round % 5 == 2);
         }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         assert_eq!((monitor.published(), counters(&monitor, "work").events), (10, 8));
     });
 }
@@ -196,7 +187,7 @@ macro_rules! start_held_pipeline {
         #[allow(unused_mut)]
         let (mut $producer, $running) = pipeline.spawn().expect("it starts");
         for _ in 0..5 {
-            $producer.publish(|_| {}).expect("open");
+            $producer.publish_blank();
         }
         $gate.reached();
         until("the first stage has handled everything", || {
@@ -231,8 +222,7 @@ fn a_snapshot_reports_state_and_progress_until_after_the_end() {
         until_ended(&monitor);
         let snapshot = monitor.snapshot();
         assert_eq!((snapshot.state, snapshot.free_slots), (StateSnapshot::Ended, 8));
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         assert_eq!(monitor.snapshot(), snapshot, "it can be looked at when all is over");
 
         start_held_pipeline!(gate, producer, running, nothing);
@@ -240,8 +230,7 @@ fn a_snapshot_reports_state_and_progress_until_after_the_end() {
         monitor.halt();
         assert_eq!(monitor.snapshot().state, StateSnapshot::Halting);
         gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         assert_eq!(monitor.snapshot().state, StateSnapshot::Ended);
     });
 }
@@ -256,7 +245,7 @@ fn a_snapshot_reports_the_failure() {
         });
         let monitor = running.monitor();
         gate.open();
-        running.join().map(drop).expect_err("a failure");
+        join_failed(running);
         drop(producer);
         let snapshot = monitor.snapshot();
         let failure = snapshot.failure.as_ref().expect("a failure");

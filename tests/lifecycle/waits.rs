@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Locked, Publishing, drop_and_join, join_stages, until, within};
 use disruptor_pipeline::wait::{Idle, Wait};
 use disruptor_pipeline::{Monitor, disruptor};
 
@@ -96,7 +96,7 @@ fn a_producer_that_is_about_to_park_notices_the_close() {
                 < work >
             };
             let (mut producer, running) = pipeline.spawn().expect("starts");
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
             let blocked = thread::spawn(move || producer.publish(|_| {}).map(drop));
             about_to_park.0.reached();
             close(&running.monitor());
@@ -104,7 +104,7 @@ fn a_producer_that_is_about_to_park_notices_the_close() {
             until("the producer gets an error", || blocked.is_finished());
             blocked.join().expect("no panic").expect_err("the pipeline is closed");
             slow.open();
-            running.join().map(drop).expect("no stage failed");
+            join_stages(running);
         });
     }
 }
@@ -137,22 +137,21 @@ fn a_panic_in_a_producers_wait_leaves_the_pipeline_open() {
             producer_wait: broken;
             work(sequence) { batch: 1 } = move |_| {
                 held.pass();
-                *count.lock().expect("not poisoned") += 1;
+                *count.locked() += 1;
             };
             < work >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let mut other = producer.clone();
-        (0..2).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(0..2);
         let panics = thread::spawn(move || producer.publish(|_| {}).map(drop));
         asked.reached();
         slow.open();
         assert!(panics.join().is_err(), "the ring was full");
         assert!(running.monitor().is_open());
         until("there is room", || other.has_room(1));
-        assert_eq!(other.publish(|_| {}).expect("it is open"), 3);
-        drop(other);
-        running.join().map(drop).expect("no stage has failed");
-        assert_eq!(*seen.lock().expect("not poisoned"), 3);
+        assert_eq!(other.publish_blank(), 3);
+        drop_and_join(other, running);
+        assert_eq!(*seen.locked(), 3);
     });
 }

@@ -3,7 +3,7 @@
 #[cfg(target_os = "linux")]
 use std::sync::{Arc, Mutex};
 
-use crate::common::within;
+use crate::common::{Locked, Publishing, drop_and_join, start_built, within};
 use disruptor_pipeline::dynamic::{Builder, Stage};
 use disruptor_pipeline::{RunError, SpawnError, Warning, disruptor};
 #[cfg(target_os = "linux")]
@@ -42,11 +42,11 @@ struct Reports(Arc<Mutex<Vec<(&'static str, String)>>>);
 #[cfg(target_os = "linux")]
 impl Reports {
     fn report(&self, stage: &'static str, what: impl ToString) {
-        self.0.lock().expect("not poisoned").push((stage, what.to_string()));
+        self.0.locked().push((stage, what.to_string()));
     }
 
     fn all(&self) -> Vec<(&'static str, String)> {
-        let mut all = self.0.lock().expect("not poisoned").clone();
+        let mut all = self.0.locked().clone();
         all.sort_unstable();
         all
     }
@@ -82,8 +82,7 @@ business         last               -  ordinary    PhasedBackoff<Blocking>  work
         assert_eq!(running.plan().to_string(), told);
         assert_eq!(running.plan(), running.monitor().plan());
         assert_eq!(producer.monitor().plan().threads[0].stages, ["journal", "audit"]);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -121,8 +120,7 @@ fn auto_cores_avoids_the_cores_of_other_pipelines_while_they_run() {
         }
         let named: Vec<_> = all.iter().map(|core| start(Some(*core))).collect();
         let end = |(producer, running): (_, disruptor_pipeline::Running<_>)| {
-            drop(producer);
-            running.join().map(drop).expect("no stage fails");
+            drop_and_join(producer, running);
         };
         automatic.into_iter().for_each(end);
         // Isolated cores aren't in the mask, and stay free.
@@ -150,9 +148,8 @@ fn start_four_stages_on_auto_cores() -> (Arc<RunPlan>, Vec<(&'static str, String
     };
     let (mut producer, running) = pipeline.auto_cores().spawn().expect("it never fails");
     let plan = running.plan();
-    producer.publish(|_| {}).expect("open");
-    drop(producer);
-    running.join().map(drop).expect("no stage fails");
+    producer.publish_blank();
+    drop_and_join(producer, running);
     (plan, said.all(), mask().len())
 }
 
@@ -251,8 +248,7 @@ fn a_priority_is_set_or_the_plan_reports_its_refusal() {
         };
         let (producer, running) = pipeline.priority(7).spawn().expect("it starts in any case");
         let plan = running.plan();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         for (thread, (_, said)) in plan.threads.iter().zip(said.all()) {
             let told = if thread.scheduling == Scheduling::Fifo(7) { "(1, 7)" } else { "(0, 0)" };
             assert_eq!(said, told, "{plan}");
@@ -304,7 +300,7 @@ fn huge_pages_are_used_or_the_plan_reports_their_refusal() {
             .huge_pages(true)
             .run(|producer| {
                 for _ in 0..(1 << 14) + 5 {
-                    producer.publish(|_| {}).expect("open");
+                    producer.publish_blank();
                 }
                 producer.monitor().plan()
             })
@@ -330,15 +326,14 @@ fn a_built_pipeline_can_have_huge_pages() {
         let mut builder = Builder::single(1 << 14, || [1_u64; 128]);
         let add = |event: &[u64; 128], _: i64, _: bool| assert_eq!(event.iter().sum::<u64>(), 128);
         builder.huge_pages(true).handle_events_with([Stage::new("add", add)]);
-        let (mut producer, running) = builder.build().expect("valid").spawn().expect("it starts in any case");
+        let (mut producer, running) = start_built(builder);
         for _ in 0..1 << 14 {
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
         }
         let plan = running.plan();
         let (bytes, has_warning) = (plan.huge_bytes.expect("they were asked for"), !plan.warnings.is_empty());
         assert!(bytes >= 14 << 20 || has_warning, "{plan}");
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -348,6 +343,5 @@ fn the_plan_omits_settings_that_were_not_requested() {
     let (producer, running) = disruptor! { event: u64; < a > }.spawn().expect("it starts");
     let plan = running.plan();
     assert_eq!((plan.huge_bytes, plan.threads[0].core, plan.threads[0].batch), (None, None, None));
-    drop(producer);
-    running.join().map(drop).expect("no stage fails");
+    drop_and_join(producer, running);
 }

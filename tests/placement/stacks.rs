@@ -2,13 +2,14 @@
 //! requested stack size.
 
 use std::cell::Cell;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use disruptor_pipeline::dynamic::{Builder, Stage};
 use disruptor_pipeline::{Cause, RunError, SpawnError, disruptor};
+
+use crate::common::{Publishing, catch, drop_and_join, start_built};
 
 const FRAME: usize = 4 << 20;
 
@@ -48,10 +49,9 @@ fn a_built_pipeline_makes_large_events_in_their_slots() {
     builder.handle_events_with([Stage::new("look", |frame: &Frame, _: i64, _: bool| {
         assert_eq!(frame.0[FRAME - 1], 7);
     })]);
-    let (mut producer, running) = builder.build().expect("a pipeline").spawn().expect("threads");
-    producer.publish(|_| {}).expect("the pipeline is open");
-    drop(producer);
-    running.join().map(drop).expect("no stage fails");
+    let (mut producer, running) = start_built(builder);
+    producer.publish_blank();
+    drop_and_join(producer, running);
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn a_panic_in_the_event_factory_drops_the_events_made_so_far() {
         look(&*) = |_| {};
         < look >
     };
-    let panic = catch_unwind(AssertUnwindSafe(|| pipeline.run(|_| ()).map(drop))).expect_err("it panics");
+    let panic = catch(|| pipeline.run(|_| ()).map(drop)).expect_err("it panics");
     assert_eq!(panic.downcast_ref(), Some(&"no fourth frame"));
     assert_eq!(dropped.load(Ordering::Relaxed), 1 + 2 + 3);
 }
@@ -89,7 +89,7 @@ fn stage_threads_have_the_requested_stack_size() {
     let pipeline =
         disruptor! { event: u64; stack_size: 32 << 20; work(&*) = |event| last = deep(event); < work > };
     let plan = pipeline.run(|producer| {
-        producer.publish(|event| *event = 7).expect("the pipeline is open");
+        producer.publish_value(7);
         producer.monitor().plan()
     });
     let (plan, _) = plan.expect("no stage fails");
@@ -112,9 +112,8 @@ fn added_stages_have_the_requested_stack_size() {
         assert_eq!(std::hint::black_box([*event; 1 << 19])[(1 << 19) - 1], 7);
     };
     stages.add(Stage::new("added", deep)).expect("the pipeline runs");
-    producer.publish(|event| *event = 7).expect("the pipeline is open");
-    drop(producer);
-    running.join().map(drop).expect("no stage fails");
+    producer.publish_value(7);
+    drop_and_join(producer, running);
 }
 
 #[test]

@@ -1,12 +1,11 @@
 //! Tests thread startup: names, affinity, cleanup after a failed start, and `run`, whose handlers may borrow.
 
 use std::fs;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use crate::common::{until, within};
+use crate::common::{Locked, Publishing, catch, drop_and_join, until, within};
 use disruptor_pipeline::{Closed, RunError, SpawnError, disruptor};
 
 /// Counts the live values of this type.
@@ -79,7 +78,7 @@ fn the_cores_setting_pins_unpinned_threads_in_order() {
     let seen = Arc::new(std::sync::Mutex::new(Vec::new()));
     let [a, b, c, d] = std::array::from_fn(|_| {
         let seen = Arc::clone(&seen);
-        move |stage: &'static str| seen.lock().expect("not poisoned").push((stage, allowed()))
+        move |stage: &'static str| seen.locked().push((stage, allowed()))
     });
     let pipeline = disruptor! {
         event: u64;
@@ -91,7 +90,7 @@ fn the_cores_setting_pins_unpinned_threads_in_order() {
         < a -> b -> [c; 2] > < a + d >
     };
     pipeline.run(|_| ()).map(drop).expect("no stage fails");
-    let mut seen = seen.lock().expect("not poisoned").clone();
+    let mut seen = seen.locked().clone();
     seen.sort_unstable();
     let mut told =
         [("a", one), ("b", one), ("c", other), ("c", one), ("d", one)].map(|(a, b)| (a, b.to_string()));
@@ -251,7 +250,7 @@ fn run_lets_handlers_borrow_local_variables() {
         let (fed, _) = pipeline
             .run(|producer| {
                 for word in words.iter().cycle().take(1_000) {
-                    producer.publish(|event| *event = word).expect("open");
+                    producer.publish_value(word);
                 }
                 words.len()
             })
@@ -265,12 +264,12 @@ fn a_panic_in_the_closure_of_run_ends_the_pipeline_and_propagates() {
     within("a feed that panics", || {
         let mut count = 0;
         let pipeline = disruptor! { event: i64; tally(sequence) = |_| count += 1; < tally > };
-        let run = catch_unwind(AssertUnwindSafe(|| {
+        let run = catch(|| {
             pipeline.run(|producer| {
-                (0..100).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+                producer.publish_sequences(0..100);
                 panic!("no more to feed");
             })
-        }));
+        });
         let Err(payload) = run.map(drop) else { panic!("the feed's panic was lost") };
         assert_eq!(payload.downcast_ref::<&str>(), Some(&"no more to feed"));
         assert_eq!(count, 100);
@@ -285,7 +284,7 @@ fn run_ends_even_if_its_closure_keeps_a_clone_of_the_producer() {
             disruptor! { event: i64; producers: multi; tally(sequence) = |_| count += 1; < tally > };
         let (mut kept, _) = pipeline
             .run(|producer| {
-                (0..100).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+                producer.publish_sequences(0..100);
                 producer.clone()
             })
             .expect("no stage fails");
@@ -317,8 +316,7 @@ fn each_event_of_the_ring_is_dropped_exactly_once() {
         assert_eq!(events.load(Ordering::SeqCst), 64);
         (0..100).for_each(|_| assert!(producer.publish(|event| *event = Counted::new(&new)).is_ok()));
         let monitor = running.monitor();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         until("the events are dropped, though the monitor lives", || events.load(Ordering::SeqCst) == 0);
         drop(monitor);
         assert_eq!(events.load(Ordering::SeqCst), 0);
@@ -338,7 +336,7 @@ fn a_panic_while_the_ring_is_filled_drops_the_events_made_so_far() {
         work(sequence) = |_| {};
         < work >
     };
-    let spawned = catch_unwind(AssertUnwindSafe(|| pipeline.spawn().map(drop)));
+    let spawned = catch(|| pipeline.spawn().map(drop));
     assert!(spawned.is_err());
     assert_eq!(events.load(Ordering::SeqCst), 0);
 }

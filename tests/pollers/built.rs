@@ -2,13 +2,14 @@
 //! ends.
 
 use std::ops::ControlFlow;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{LONG, until, within};
+use crate::common::{
+    LONG, Publishing, catch, drop_and_join, join_stages, nothing, shared_counter, start_polled, until, within,
+};
 use disruptor_pipeline::dynamic::{
     DynamicProducer, Handlers, OnDrop, Poll, PollError, Poller, Pollers, Stage,
 };
@@ -30,7 +31,7 @@ fn counting_stage(name: &str, count: &Arc<AtomicI64>) -> Stage<i64> {
 fn start_poller_only(ring: usize, on_drop: OnDrop) -> Spawned<disruptor_pipeline::dynamic::One> {
     let mut builder = Builder::single(ring, i64::default);
     builder.handle_events_with([Stage::poller("poller", on_drop)]);
-    builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts")
+    start_polled(builder)
 }
 
 /// Polls until the pipeline closes. Returns the events and the reason.
@@ -53,10 +54,8 @@ fn a_poll_marks_only_the_events_as_handled_that_its_closure_accepted() {
         let (mut producer, running, mut pollers) = start_poller_only(8, OnDrop::Release);
         let mut poller = pollers.take("poller").expect("it is there");
         assert!(pollers.take("poller").is_none());
-        assert_eq!(poller.poll(|_, _, _| ()).expect("it is open"), Poll::Idle);
-        for value in 0..8 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        assert_eq!(poller.poll(nothing).expect("it is open"), Poll::Idle);
+        producer.publish_values(0..8);
         // The closure stops after the third event.
         let mut seen = Vec::new();
         let polled = poller.poll(|event, sequence, end| {
@@ -73,22 +72,20 @@ fn a_poll_marks_only_the_events_as_handled_that_its_closure_accepted() {
         };
         assert_eq!((error.to_string(), poller.next_sequence()), ("no".to_owned(), 4));
         // The closure panics at the sixth event, so the fifth counts as handled and the sixth is redelivered.
-        let panicked =
-            catch_unwind(AssertUnwindSafe(|| poller.poll(|event, _, _| assert!(*event != 5, "five"))));
+        let panicked = catch(|| poller.poll(|event, _, _| assert!(*event != 5, "five")));
         assert!(panicked.is_err());
         assert_eq!((poller.next_sequence(), producer.free_slots()), (5, 5));
         // `take(2)` limits the batch, whose last event is marked as its end.
         let mut ends = Vec::new();
         let polled = poller.take(2).poll(|event, _, end| ends.push((*event, end))).expect("it is open");
         assert_eq!((polled, &ends[..]), (Poll::Handled(2), &[(5, false), (6, true)][..]));
-        assert_eq!(poller.take(0).poll(|_, _, _| ()).expect("it is open"), Poll::Gated);
+        assert_eq!(poller.take(0).poll(nothing).expect("it is open"), Poll::Gated);
         drop(producer);
         let (seen, error) = poll_until_closed(&mut poller);
         assert_eq!(seen, [7]);
         let PollError::Closed(closed) = error else { panic!("{error}") };
         assert!(closed.failure().is_none() && !closed.is_halted());
-        drop((poller, pollers));
-        running.join().expect("nothing failed");
+        drop_and_join((poller, pollers), running);
     });
 }
 
@@ -106,9 +103,7 @@ fn a_poller_between_stages_keeps_the_order_of_the_graph() {
         let (mut producer, running, mut pollers) = built.spawn_with_pollers().expect("it starts");
         let mut poller = pollers.take("poller").expect("it is there");
         let feeder = thread::spawn(move || {
-            for value in 0..10_000 {
-                producer.publish(|event| *event = value).expect("nothing fails");
-            }
+            producer.publish_values(0..10_000);
         });
         let mut next = 0;
         loop {
@@ -123,7 +118,7 @@ fn a_poller_between_stages_keeps_the_order_of_the_graph() {
             }
         }
         feeder.join().expect("nothing fails");
-        running.join().expect("nothing failed");
+        join_stages(running);
         assert_eq!((next, behind.load(Ordering::Acquire)), (10_000, 10_000));
     });
 }
@@ -135,16 +130,11 @@ fn a_dropped_poller_does_not_hold_back_producers() {
         // The poller is the only stage.
         let (mut producer, running, mut pollers) = start_poller_only(8, OnDrop::Release);
         let mut poller = pollers.take("poller").expect("it is there");
-        for value in 0..8 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
-        assert_eq!(poller.take(3).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(3));
+        producer.publish_values(0..8);
+        assert_eq!(poller.take(3).poll(nothing).expect("it is open"), Poll::Handled(3));
         drop(poller);
-        for value in 8..1_000 {
-            producer.publish(|event| *event = value).expect("no stage holds it back");
-        }
-        drop(producer);
-        running.join().expect("nothing failed");
+        producer.publish_values(8..1_000);
+        drop_and_join(producer, running);
 
         // The poller runs in parallel with a stage, and the producer waits for a free slot.
         let count = Arc::default();
@@ -152,17 +142,14 @@ fn a_dropped_poller_does_not_hold_back_producers() {
         builder.wait(Blocking::default()).producer_wait(Blocking::default());
         builder
             .handle_events_with([counting_stage("count", &count), Stage::poller("poller", OnDrop::Release)]);
-        let (mut producer, running, pollers) =
-            builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
+        let (mut producer, running, pollers) = start_polled(builder);
         let feeder = thread::spawn(move || {
-            for value in 0..1_000 {
-                producer.publish(|event| *event = value).expect("nothing fails");
-            }
+            producer.publish_values(0..1_000);
         });
         until("the ring is full", || count.load(Ordering::Acquire) == 8);
         drop(pollers);
         feeder.join().expect("nothing fails");
-        running.join().expect("nothing failed");
+        join_stages(running);
         assert_eq!(count.load(Ordering::Acquire), 1_000);
     });
 }
@@ -183,38 +170,33 @@ fn stages_after_a_released_poller_go_on() {
             let built = builder.build().expect("a valid pipeline");
             let stages = built.stages();
             let (mut producer, running, mut pollers) = built.spawn_with_pollers().expect("it starts");
-            for value in 0..8 {
-                producer.publish(|event| *event = value).expect("there is room");
-            }
+            producer.publish_values(0..8);
             let mut one = pollers.take("one").expect("it is there");
             let mut chained = pollers.take("chained").expect("it is there");
-            assert_eq!(chained.poll(|_, _, _| ()).expect("it is open"), Poll::Gated);
+            assert_eq!(chained.poll(nothing).expect("it is open"), Poll::Gated);
             let mut first = 0;
             while first < 2 {
-                if let Poll::Handled(some) = one.take(2 - first).poll(|_, _, _| ()).expect("it is open") {
+                if let Poll::Handled(some) = one.take(2 - first).poll(nothing).expect("it is open") {
                     first += some;
                 }
             }
             until("the first stage has handled everything", || before.load(Ordering::Acquire) == 8);
-            assert_eq!(chained.take(1).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(1));
+            assert_eq!(chained.take(1).poll(nothing).expect("it is open"), Poll::Handled(1));
             assert_eq!(behind.load(Ordering::Acquire), 0);
             drop(one);
             drop(pollers.take("other"));
             until("the later stage goes on", || behind.load(Ordering::Acquire) == 1);
             // The poller first gets the batch that was available before the release, and then the remaining
             // events.
-            assert_eq!(chained.take(3).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(1));
-            assert_eq!(chained.take(2).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(2));
+            assert_eq!(chained.take(3).poll(nothing).expect("it is open"), Poll::Handled(1));
+            assert_eq!(chained.take(2).poll(nothing).expect("it is open"), Poll::Handled(2));
             until("the later stage goes on", || behind.load(Ordering::Acquire) == 4);
             drop(chained);
-            for value in 8..1_000 {
-                producer.publish(|event| *event = value).expect("no stage holds it back");
-            }
+            producer.publish_values(8..1_000);
             let rows: Vec<_> = stages.topology().stages.iter().map(|row| (row.name, row.after)).collect();
             let expected: &[usize] = if after.is_some() { &[0] } else { &[] };
             assert_eq!(rows, [("before", &[][..]), ("behind", expected)]);
-            drop(producer);
-            running.join().expect("nothing failed");
+            drop_and_join(producer, running);
             assert_eq!(behind.load(Ordering::Acquire), 1_000);
         }
     });
@@ -229,20 +211,17 @@ fn dropping_a_poller_with_on_drop_end_ends_the_pipeline() {
             .handle_events_with([counting_stage("before", &before)])
             .then([Stage::poller("poller", OnDrop::End)])
             .then([counting_stage("behind", &behind)]);
-        let (mut producer, running, mut pollers) =
-            builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
-        for value in 0..10 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        let (mut producer, running, mut pollers) = start_polled(builder);
+        producer.publish_values(0..10);
         let mut poller = pollers.take("poller").expect("it is there");
         until("the events have arrived", || before.load(Ordering::Acquire) == 10);
-        assert_eq!(poller.take(4).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(4));
+        assert_eq!(poller.take(4).poll(nothing).expect("it is open"), Poll::Handled(4));
         drop(poller);
         let closed = producer.publish(|_| ()).expect_err("it has ended");
         let text = "the pipeline is closed: its poller `poller` was dropped; keep it while you publish, or \
                     use `poll: release` (`OnDrop::Release`)";
         assert_eq!(closed.to_string(), text);
-        running.join().expect("nothing failed");
+        join_stages(running);
         assert_eq!((before.load(Ordering::Acquire), behind.load(Ordering::Acquire)), (10, 4));
     });
 }
@@ -255,8 +234,7 @@ fn a_poller_reports_failures_and_halts() {
         builder
             .handle_events_with([Stage::new("check", check).batch(1)])
             .then([Stage::poller("poller", OnDrop::Release)]);
-        let (mut producer, running, mut pollers) =
-            builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
+        let (mut producer, running, mut pollers) = start_polled(builder);
         for value in 0..8 {
             let _ = producer.publish(|event| *event = value);
         }
@@ -265,14 +243,14 @@ fn a_poller_reports_failures_and_halts() {
         assert_eq!(seen, [0, 1, 2]);
         let PollError::Closed(closed) = error else { panic!("{error}") };
         assert_eq!((closed.stage(), closed.sequence()), (Some("check"), Some(3)));
-        assert!(matches!(poller.poll(|_, _, _| ()), Err(PollError::Closed(_))), "and so again");
+        assert!(matches!(poller.poll(nothing), Err(PollError::Closed(_))), "and so again");
         running.join().expect_err("a stage has failed");
 
         let (mut producer, running, mut pollers) = start_poller_only(16, OnDrop::Release);
         let mut poller = pollers.take("poller").expect("it is there");
-        producer.publish(|_| ()).expect("there is room");
+        producer.publish_blank();
         running.halt().expect("nothing failed");
-        let Err(PollError::Closed(closed)) = poller.poll(|_, _, _| ()) else { panic!("it is halted") };
+        let Err(PollError::Closed(closed)) = poller.poll(nothing) else { panic!("it is halted") };
         assert!(closed.is_halted());
     });
 }
@@ -285,29 +263,26 @@ fn a_halted_poller_returns_no_more_events() {
             for takes in [false, true] {
                 let mut builder = Builder::multi(16, i64::default);
                 let poller = Stage::poller("poller", OnDrop::Release);
-                let handled = Arc::new(AtomicI64::new(0));
+                let handled = shared_counter();
                 if behind {
                     builder.handle_events_with([counting_stage("before", &handled)]).then([poller]);
                 } else {
                     builder.handle_events_with([poller]);
                 }
-                let (mut producer, running, mut pollers) =
-                    builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
+                let (mut producer, running, mut pollers) = start_polled(builder);
                 let batch = producer
                     .publish_batch(8, |batch| (0..).zip(batch).for_each(|(value, event)| *event = value));
                 batch.expect("there is room");
                 until("they are there", || !behind || handled.load(Ordering::Acquire) == 8);
                 let mut poller = pollers.take("poller").expect("it is there");
                 let polled = if takes {
-                    poller.take(1).poll(|_, _, _| ())
+                    poller.take(1).poll(nothing)
                 } else {
                     poller.poll(|_, _, _| ControlFlow::Break(()))
                 };
                 assert_eq!(polled.expect("it is open"), Poll::Handled(1));
                 running.halt().expect("nothing failed");
-                let Err(PollError::Closed(closed)) = poller.poll(|_, _, _| ()) else {
-                    panic!("it is halted")
-                };
+                let Err(PollError::Closed(closed)) = poller.poll(nothing) else { panic!("it is halted") };
                 assert!(closed.is_halted());
             }
         }
@@ -333,26 +308,25 @@ fn poll_within_waits_with_the_pollers_own_strategy() {
     within("a blocking poll", || {
         let mut builder = Builder::single(16, i64::default);
         builder.handle_events_with([Stage::poller("poller", OnDrop::End).wait(Blocking::after(0))]);
-        let (mut producer, running, mut pollers) =
-            builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
+        let (mut producer, running, mut pollers) = start_polled(builder);
         let mut poller = pollers.take("poller").expect("it is there");
         let begun = Instant::now();
-        let polled = poller.poll_within(Duration::from_millis(30), |_, _, _| ()).expect("it is open");
+        let polled = poller.poll_within(Duration::from_millis(30), nothing).expect("it is open");
         assert_eq!(polled, Poll::Idle);
         assert!(begun.elapsed() >= Duration::from_millis(30));
         let waiting = thread::spawn(move || {
-            let polled = poller.poll_within(LONG, |_, _, _| ());
+            let polled = poller.poll_within(LONG, nothing);
             (polled.expect("it is open"), poller)
         });
         thread::sleep(Duration::from_millis(30));
-        producer.publish(|_| ()).expect("there is room");
+        producer.publish_blank();
         let (polled, mut poller) = waiting.join().expect("no panic");
         assert_eq!(polled, Poll::Handled(1));
-        let waiting = thread::spawn(move || poller.poll_within(LONG, |_, _, _| ()).map(drop));
+        let waiting = thread::spawn(move || poller.poll_within(LONG, nothing).map(drop));
         thread::sleep(Duration::from_millis(30));
         drop(producer);
         assert!(matches!(waiting.join().expect("no panic"), Err(PollError::Closed(_))));
-        running.join().expect("nothing failed");
+        join_stages(running);
     });
 }
 
@@ -371,9 +345,7 @@ fn publishing_from_a_poll_into_a_full_ring_returns_an_error() {
     within("a poller's own ring", || {
         let (mut producer, running, mut pollers) = start_poller_only(4, OnDrop::Release);
         let mut poller = pollers.take("poller").expect("it is there");
-        for value in 0..4 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        producer.publish_values(0..4);
         let mut answers = Vec::new();
         let polled = poller.poll(|_, _, _| {
             answers.push(match producer.try_publish(|_| ()) {

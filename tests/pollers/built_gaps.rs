@@ -1,10 +1,11 @@
 //! Tests pollers of built multi-producer pipelines: gaps, and producers that no stage gates.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 
-use crate::common::{Gate, until, within};
+use crate::common::{
+    Gate, Publishing, catch, drop_and_join, nothing, shared_counter, start_polled, until, within,
+};
 use disruptor_pipeline::dynamic::{Many, OnDrop, Poll, Stage};
 use disruptor_pipeline::wait::Yielding;
 use disruptor_pipeline::{Builder, Sequence, TryPublishError};
@@ -12,7 +13,7 @@ use disruptor_pipeline::{Builder, Sequence, TryPublishError};
 #[test]
 fn a_poller_omits_gaps() {
     within("gaps", || {
-        let behind = Arc::new(AtomicI64::new(0));
+        let behind = shared_counter();
         let handled = Arc::clone(&behind);
         let mut builder: Builder<i64, Many> = Builder::multi(8, i64::default);
         builder.wait(Yielding::default());
@@ -23,17 +24,16 @@ fn a_poller_omits_gaps() {
                 handled.fetch_add(1, Ordering::AcqRel);
             },
         )]);
-        let (mut producer, running, mut pollers) =
-            builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
+        let (mut producer, running, mut pollers) = start_polled(builder);
         let mut poller = pollers.take("poller").expect("it is there");
         // Every third sequence is a gap, and its slot has a wrong value.
         let mut publish = |sequence: i64| {
-            let panicked = catch_unwind(AssertUnwindSafe(|| {
+            let panicked = catch(|| {
                 producer.publish(|event| {
                     *event = if sequence % 3 == 2 { -1 } else { sequence };
                     assert!(sequence % 3 != 2);
                 })
-            }));
+            });
             assert_eq!(panicked.is_err(), sequence % 3 == 2);
         };
         for sequence in 0..8 {
@@ -49,8 +49,7 @@ fn a_poller_omits_gaps() {
         for sequence in 8..3_000 {
             publish(sequence);
         }
-        drop(producer);
-        running.join().expect("nothing failed");
+        drop_and_join(producer, running);
         assert_eq!(behind.load(Ordering::Acquire), 2_000);
     });
 }
@@ -60,8 +59,7 @@ fn a_poller_omits_gaps() {
 #[test]
 fn later_stages_omit_gaps_that_a_released_poller_has_seen() {
     within("gaps before the release", || {
-        let (gate, behind, tail) =
-            (Gate::default(), Arc::new(AtomicI64::new(0)), Arc::new(AtomicI64::new(0)));
+        let (gate, behind, tail) = (Gate::default(), shared_counter(), shared_counter());
         let (held, handled) = (gate.clone(), Arc::clone(&tail));
         let passes = Arc::clone(&behind);
         let mut builder: Builder<i64, Many> = Builder::multi(8, i64::default);
@@ -77,8 +75,7 @@ fn later_stages_omit_gaps_that_a_released_poller_has_seen() {
                 handled.fetch_add(1, Ordering::AcqRel);
             })
             .batch(1)]);
-        let (mut producer, running, mut pollers) =
-            builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
+        let (mut producer, running, mut pollers) = start_polled(builder);
         let mut poller = pollers.take("poller").expect("it is there");
         for sequence in 0..8 {
             let mut claim = producer.claim(1).expect("there is room");
@@ -89,14 +86,13 @@ fn later_stages_omit_gaps_that_a_released_poller_has_seen() {
                 claim.publish();
             }
         }
-        assert_eq!(poller.take(5).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(4));
+        assert_eq!(poller.take(5).poll(nothing).expect("it is open"), Poll::Handled(4));
         gate.reached();
         until("the first stage has passed the gap", || behind.load(Ordering::Acquire) == 4);
         drop(poller);
         until("it goes on", || behind.load(Ordering::Acquire) == 7);
         gate.open();
-        drop(producer);
-        running.join().expect("nothing failed");
+        drop_and_join(producer, running);
         assert_eq!(tail.load(Ordering::Acquire), 7);
     });
 }
@@ -113,29 +109,22 @@ fn producers_without_stages_do_not_overtake_each_other() {
         let (mut one, running, pollers) = built.spawn_with_pollers().expect("it starts");
         let mut other = one.clone();
         drop(pollers);
-        for value in 0..100 {
-            one.publish(|event| *event = value).expect("no stage holds it back");
-        }
+        one.publish_values(0..100);
         let mut claim = one.claim(1).expect("there is room");
         let published =
             std::iter::repeat_with(|| other.try_publish(|event| *event = 0)).take_while(Result::is_ok);
         assert_eq!(published.count(), 7);
         claim[0] = 100;
         claim.publish();
-        for value in 108..200 {
-            other.publish(|event| *event = value).expect("no stage holds it back");
-        }
+        other.publish_values(108..200);
         // A poller that is added now receives only the events that are published from now on.
         let mut poller = stages.poller("again", OnDrop::End).expect("it is open");
         assert_eq!(poller.next_sequence(), 200);
-        for value in 200..208 {
-            one.publish(|event| *event = value).expect("there is room");
-        }
+        one.publish_values(200..208);
         assert!(matches!(other.try_publish(|_| ()), Err(TryPublishError::Full)));
         let mut seen = Vec::new();
         assert_eq!(poller.poll(|event, _, _| seen.push(*event)).expect("it is open"), Poll::Handled(8));
         assert_eq!(seen, (200..208).collect::<Vec<_>>());
-        drop(poller);
-        running.join().expect("nothing failed");
+        drop_and_join(poller, running);
     });
 }

@@ -2,13 +2,14 @@
 //! are dropped.
 
 use std::ops::ControlFlow;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{LONG, until, within};
+use crate::common::{
+    LONG, Publishing, catch, drop_and_join, join_failed, join_stages, nothing, shared_counter, until, within,
+};
 use disruptor_pipeline::{Poll, PollError, RunError, TryPublishError, disruptor};
 
 /// A handler that counts events and asserts their order.
@@ -27,10 +28,8 @@ fn a_poll_marks_only_the_events_as_handled_that_its_closure_accepted() {
         let (mut producer, running, mut pollers) = pipeline.spawn_with_pollers().expect("it starts");
         let audit = &mut pollers.audit;
         assert_eq!((audit.name(), audit.next_sequence()), ("audit", 0));
-        assert_eq!(audit.poll(|_, _, _| ()).expect("it is open"), Poll::Idle);
-        for value in 0..8 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        assert_eq!(audit.poll(nothing).expect("it is open"), Poll::Idle);
+        producer.publish_values(0..8);
         // The closure stops after the third event.
         let mut seen = Vec::new();
         let polled = audit.poll(|event, sequence, end| {
@@ -44,25 +43,24 @@ fn a_poll_marks_only_the_events_as_handled_that_its_closure_accepted() {
         let failed = audit.poll(|event, _, _| if *event == 4 { Err("no") } else { Ok(()) });
         assert!(matches!(failed, Err(PollError::Failed { poller: "audit", sequence: 4, .. })), "{failed:?}");
         // The closure panics at the sixth event, so the fifth counts as handled.
-        let panicked = catch_unwind(AssertUnwindSafe(|| audit.poll(|event, _, _| assert!(*event != 5))));
+        let panicked = catch(|| audit.poll(|event, _, _| assert!(*event != 5)));
         assert!(panicked.is_err());
         assert_eq!((audit.next_sequence(), producer.free_slots()), (5, 5));
         let mut ends = Vec::new();
         let polled = audit.take(2).poll(|event, _, end| ends.push((*event, end))).expect("it is open");
         assert_eq!((polled, &ends[..]), (Poll::Handled(2), &[(5, false), (6, true)][..]));
         drop(producer);
-        assert_eq!(audit.poll(|_, _, _| ()).expect("there is one left"), Poll::Handled(1));
-        let Err(PollError::Closed(closed)) = audit.poll(|_, _, _| ()) else { panic!("the stream has ended") };
+        assert_eq!(audit.poll(nothing).expect("there is one left"), Poll::Handled(1));
+        let Err(PollError::Closed(closed)) = audit.poll(nothing) else { panic!("the stream has ended") };
         assert!(closed.failure().is_none() && !closed.is_halted());
-        drop(pollers);
-        running.join().map(drop).expect("nothing failed");
+        drop_and_join(pollers, running);
     });
 }
 
 #[test]
 fn a_poller_between_stages_keeps_the_order_of_the_graph() {
     within("in the middle", || {
-        let (before, behind) = (Arc::new(AtomicI64::new(0)), Arc::new(AtomicI64::new(0)));
+        let (before, behind) = (shared_counter(), shared_counter());
         let (first, last) = (counting_stage(&before), counting_stage(&behind));
         let pipeline = disruptor! {
             event: i64;
@@ -76,9 +74,7 @@ fn a_poller_between_stages_keeps_the_order_of_the_graph() {
         assert!(pipeline.topology().to_text().contains("producer -> first -> audit -> last"));
         let (mut producer, running, pollers) = pipeline.spawn_with_pollers().expect("it starts");
         let feeder = thread::spawn(move || {
-            for value in 0..10_000 {
-                producer.publish(|event| *event = value).expect("nothing fails");
-            }
+            producer.publish_values(0..10_000);
         });
         let (mut audit, mut next) = (pollers.audit, 0);
         loop {
@@ -93,7 +89,7 @@ fn a_poller_between_stages_keeps_the_order_of_the_graph() {
             }
         }
         feeder.join().expect("nothing fails");
-        running.join().map(drop).expect("nothing failed");
+        join_stages(running);
         assert_eq!((next, behind.load(Ordering::Acquire)), (10_000, 10_000));
     });
 }
@@ -116,17 +112,13 @@ fn a_dropped_declared_poller_does_not_hold_back_producers() {
                 };
                 let (mut producer, running, pollers) = pipeline.spawn_with_pollers().expect("it starts");
                 let mut audit = pollers.audit;
-                for value in 0..8 {
-                    producer.publish(|event| *event = value).expect("there is room");
-                }
-                assert_eq!(audit.take(3).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(3));
+                producer.publish_values(0..8);
+                assert_eq!(audit.take(3).poll(nothing).expect("it is open"), Poll::Handled(3));
                 (8..11).for_each(|value| drop(producer.try_publish(|event| *event = value)));
                 assert!(matches!(producer.try_publish(|_| ()), Err(TryPublishError::Full)));
                 let monitor = running.monitor();
                 let feeder = thread::spawn(move || {
-                    for value in 11..1_000 {
-                        producer.publish(|event| *event = value).expect("no stage holds it back");
-                    }
+                    producer.publish_values(11..1_000);
                     assert_eq!((producer.free_slots(), producer.backlog()), (8, 0));
                     assert!(producer.try_publish(|_| ()).is_ok());
                 });
@@ -136,7 +128,7 @@ fn a_dropped_declared_poller_does_not_hold_back_producers() {
                 feeder.join().expect("nothing fails");
                 let progress = monitor.stage("audit").expect("it was declared");
                 assert_eq!((progress.backlog, progress.ended, monitor.free_slots()), (0, true, 8));
-                running.join().map(drop).expect("nothing failed");
+                join_stages(running);
             })
         };
     }
@@ -146,7 +138,7 @@ fn a_dropped_declared_poller_does_not_hold_back_producers() {
 
     // The poller runs in parallel with a stage.
     within("released beside a stage", || {
-        let count = Arc::new(AtomicI64::new(0));
+        let count = shared_counter();
         let work = counting_stage(&count);
         let pipeline = disruptor! {
             event: i64;
@@ -159,14 +151,12 @@ fn a_dropped_declared_poller_does_not_hold_back_producers() {
         };
         let (mut producer, running, pollers) = pipeline.spawn_with_pollers().expect("it starts");
         let feeder = thread::spawn(move || {
-            for value in 0..1_000 {
-                producer.publish(|event| *event = value).expect("nothing fails");
-            }
+            producer.publish_values(0..1_000);
         });
         until("the ring is full", || count.load(Ordering::Acquire) == 8);
         drop(pollers);
         feeder.join().expect("nothing fails");
-        running.join().map(drop).expect("nothing failed");
+        join_stages(running);
         assert_eq!(count.load(Ordering::Acquire), 1_000);
     });
 }
@@ -178,24 +168,22 @@ fn stages_after_released_pollers_go_on() {
     macro_rules! scenario {
         ($chains:tt, $producers:ident) => {
             within("released in the middle", || {
-                let (before, behind) = (Arc::new(AtomicI64::new(0)), Arc::new(AtomicI64::new(0)));
+                let (before, behind) = (shared_counter(), shared_counter());
                 let (first, last) = (counting_stage(&before), counting_stage(&behind));
                 let (mut producer, running, pollers) =
                     scenario!(@ $chains, $producers, first, last).spawn_with_pollers().expect("it starts");
-                for value in 0..8 {
-                    producer.publish(|event| *event = value).expect("there is room");
-                }
+                producer.publish_values(0..8);
                 let (mut one, other, mut chained) = (pollers.one, pollers.other, pollers.chained);
-                assert_eq!(chained.poll(|_, _, _| ()).expect("it is open"), Poll::Gated);
+                assert_eq!(chained.poll(nothing).expect("it is open"), Poll::Gated);
                 let mut handled = 0;
                 while handled < 2 {
-                    let polled = one.take(2 - handled).poll(|_, _, _| ()).expect("it is open");
+                    let polled = one.take(2 - handled).poll(nothing).expect("it is open");
                     if let Poll::Handled(events) = polled {
                         handled += events;
                     }
                 }
                 until("the first stage has handled everything", || before.load(Ordering::Acquire) == 8);
-                assert_eq!(chained.take(1).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(1));
+                assert_eq!(chained.take(1).poll(nothing).expect("it is open"), Poll::Handled(1));
                 assert_eq!(behind.load(Ordering::Acquire), 0, "the other has handled nothing");
                 drop(one);
                 drop(other);
@@ -204,7 +192,7 @@ fn stages_after_released_pollers_go_on() {
                 let mut handled = 1;
                 while handled < 4 {
                     if let Poll::Handled(some) =
-                        chained.take(4 - handled).poll(|_, _, _| ()).expect("it is open")
+                        chained.take(4 - handled).poll(nothing).expect("it is open")
                     {
                         handled += some;
                     }
@@ -216,15 +204,14 @@ fn stages_after_released_pollers_go_on() {
                 drop(chained);
                 until("all is handled", || behind.load(Ordering::Acquire) == 8);
                 for value in 8..1_000 {
-                    producer.publish(|event| *event = value).expect("no stage holds it back");
+                    producer.publish_value(value);
                     if value % 100 == 0 {
                         // Gives the last stage time to park.
                         thread::sleep(Duration::from_millis(2));
                         until("it is woken", || behind.load(Ordering::Acquire) == value + 1);
                     }
                 }
-                drop(producer);
-                running.join().map(drop).expect("nothing failed");
+                drop_and_join(producer, running);
                 assert_eq!(behind.load(Ordering::Acquire), 1_000);
             })
         };
@@ -263,7 +250,7 @@ fn stages_after_released_pollers_go_on() {
 #[test]
 fn dropping_a_poller_with_on_drop_end_ends_the_pipeline() {
     within("end", || {
-        let (before, behind) = (Arc::new(AtomicI64::new(0)), Arc::new(AtomicI64::new(0)));
+        let (before, behind) = (shared_counter(), shared_counter());
         let (first, last) = (counting_stage(&before), counting_stage(&behind));
         let pipeline = disruptor! {
             event: i64;
@@ -274,18 +261,16 @@ fn dropping_a_poller_with_on_drop_end_ends_the_pipeline() {
             < first -> audit -> last >
         };
         let (mut producer, running, pollers) = pipeline.spawn_with_pollers().expect("it starts");
-        for value in 0..10 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        producer.publish_values(0..10);
         until("the events have arrived", || before.load(Ordering::Acquire) == 10);
         let mut audit = pollers.audit;
-        assert_eq!(audit.take(4).poll(|_, _, _| ()).expect("it is open"), Poll::Handled(4));
+        assert_eq!(audit.take(4).poll(nothing).expect("it is open"), Poll::Handled(4));
         drop(audit);
         let closed = producer.publish(|_| ()).expect_err("it has ended");
         let text = "the pipeline is closed: its poller `audit` was dropped; keep it while you publish, or \
                     use `poll: release` (`OnDrop::Release`)";
         assert_eq!(closed.to_string(), text);
-        running.join().map(drop).expect("nothing failed");
+        join_stages(running);
         assert_eq!((before.load(Ordering::Acquire), behind.load(Ordering::Acquire)), (10, 4));
     });
 }
@@ -295,7 +280,7 @@ fn dropping_a_poller_with_on_drop_end_ends_the_pipeline() {
 #[test]
 fn a_poller_reports_failures_and_halts() {
     within("errors of a poller", || {
-        let behind = Arc::new(AtomicI64::new(0));
+        let behind = shared_counter();
         let last = counting_stage(&behind);
         let pipeline = disruptor! {
             event: i64;
@@ -319,15 +304,15 @@ fn a_poller_reports_failures_and_halts() {
         };
         assert_eq!(seen, [0, 1, 2]);
         assert_eq!((closed.stage(), closed.sequence()), (Some("check"), Some(3)));
-        assert!(matches!(audit.poll(|_, _, _| ()), Err(PollError::Closed(_))), "and so again");
-        running.join().map(drop).expect_err("a stage has failed");
+        assert!(matches!(audit.poll(nothing), Err(PollError::Closed(_))), "and so again");
+        join_failed(running);
         assert_eq!(behind.load(Ordering::Acquire), 3);
 
         let pipeline = disruptor! { event: i64; audit { poll: release }; < audit > };
         let (mut producer, running, mut pollers) = pipeline.spawn_with_pollers().expect("it starts");
-        producer.publish(|_| ()).expect("there is room");
+        producer.publish_blank();
         running.halt().map(drop).expect("nothing failed");
-        let Err(PollError::Closed(closed)) = pollers.audit.poll(|_, _, _| ()) else { panic!("it is halted") };
+        let Err(PollError::Closed(closed)) = pollers.audit.poll(nothing) else { panic!("it is halted") };
         assert!(closed.is_halted());
     });
 }
@@ -349,7 +334,7 @@ fn a_leaked_poller_does_not_delay_a_halt() {
         until("the ring is full", || running.monitor().free_slots() == 0);
         running.monitor().halt();
         assert!(feeder.join().expect("no panic").expect("it has ended").is_halted());
-        running.join().map(drop).expect("nothing failed");
+        join_stages(running);
     });
 }
 
@@ -416,10 +401,10 @@ fn pollers_of_a_scoped_pipeline_can_borrow() {
     assert_eq!(lengths, [3, 3]);
 
     let pipeline = disruptor! { event: u64; audit { poll: end }; last(sequence) = |_| (); < audit -> last > };
-    let ended: Result<(), _> = catch_unwind(AssertUnwindSafe(|| {
+    let ended: Result<(), _> = catch(|| {
         let fed: Result<((), _), RunError> = pipeline.run_with_pollers(|_, _| panic!("the feed"));
         drop(fed);
-    }));
+    });
     assert!(ended.is_err());
 }
 
@@ -461,8 +446,7 @@ fn a_named_pipeline_has_a_type_for_its_pollers() {
             polled.expect("it is open");
         }
         assert_eq!(orders, [7, 8]);
-        drop((producer, pollers.report));
-        running.join().map(drop).expect("nothing failed");
+        drop_and_join((producer, pollers.report), running);
     });
 }
 
@@ -472,9 +456,7 @@ fn publishing_from_a_poll_into_a_full_ring_returns_an_error() {
         let pipeline = disruptor! { event: i64; ring: 4; audit { poll: release }; < audit > };
         let (mut producer, running, pollers) = pipeline.spawn_with_pollers().expect("it starts");
         let mut audit = pollers.audit;
-        for value in 0..4 {
-            producer.publish(|event| *event = value).expect("there is room");
-        }
+        producer.publish_values(0..4);
         let mut closed = None;
         let polled = audit.poll(|_, _, _| {
             assert!(matches!(producer.try_publish(|_| ()), Err(TryPublishError::Full)));
@@ -484,7 +466,7 @@ fn publishing_from_a_poll_into_a_full_ring_returns_an_error() {
         assert_eq!(polled.expect("it was open"), Poll::Handled(1));
         assert_eq!(closed.expect("it would wait for itself").stage(), Some("audit"));
         drop(audit);
-        running.join().map(drop).expect_err("it has failed");
+        join_failed(running);
     });
 }
 
@@ -505,11 +487,10 @@ fn pollers_use_no_thread_of_the_pipeline() {
         let (mut producer, running, mut pollers) = pipeline.spawn_with_pollers().expect("it starts");
         let threads: Vec<_> = running.plan().threads.iter().map(|row| row.stages.join(" + ")).collect();
         assert_eq!(threads, ["a + b", "c + clear"]);
-        producer.publish(|event| *event = 5).expect("open");
+        producer.publish_value(5);
         let polled = pollers.audit.poll_within(LONG, |event, _, _| assert_eq!(*event, 5));
         assert_eq!(polled.expect("it is open"), Poll::Handled(1));
-        drop((producer, pollers));
-        running.join().map(drop).expect("nothing failed");
+        drop_and_join((producer, pollers), running);
 
         let pipeline = disruptor! {
             event: i64;

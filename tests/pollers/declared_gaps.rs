@@ -1,11 +1,11 @@
 //! Tests pollers of declared multi-producer pipelines: gaps, and producers that no stage gates.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Publishing, drop_and_join, join_stages, shared_counter, until, within};
 use disruptor_pipeline::{Poll, TryPublishError, disruptor};
 
 /// The poller skips gaps. After the poller is released, the next stage checks for gaps itself. The stage
@@ -13,8 +13,7 @@ use disruptor_pipeline::{Poll, TryPublishError, disruptor};
 #[test]
 fn stages_omit_gaps_before_and_after_a_pollers_release() {
     within("gaps", || {
-        let (gate, behind, tail) =
-            (Gate::default(), Arc::new(AtomicI64::new(0)), Arc::new(AtomicI64::new(0)));
+        let (gate, behind, tail) = (Gate::default(), shared_counter(), shared_counter());
         let (held, handled, passes) = (gate.clone(), Arc::clone(&tail), Arc::clone(&behind));
         let pipeline = disruptor! {
             event: i64;
@@ -53,8 +52,7 @@ fn stages_omit_gaps_before_and_after_a_pollers_release() {
         until("it goes on", || behind.load(Ordering::Acquire) == 6);
         gate.open();
         (8..3_000).for_each(&mut publish);
-        drop(producer);
-        running.join().map(drop).expect("nothing failed");
+        drop_and_join(producer, running);
         assert_eq!((behind.load(Ordering::Acquire), tail.load(Ordering::Acquire)), (2_000, 2_000));
     });
 }
@@ -74,13 +72,13 @@ fn producers_without_stages_do_not_overtake_each_other() {
         };
         let (mut one, running, pollers) = pipeline.spawn_with_pollers().expect("it starts");
         drop(pollers);
-        (0..20).for_each(|value| assert_eq!(one.publish(|event| *event = value).expect("open"), value));
+        (0..20).for_each(|value| assert_eq!(one.publish_value(value), value));
         let mut other = one.clone();
         let mut claim = one.claim(2).expect("open");
-        (22..28).for_each(|value| assert_eq!(other.publish(|event| *event = value).expect("open"), value));
+        (22..28).for_each(|value| assert_eq!(other.publish_value(value), value));
         assert!(matches!(other.try_publish(|_| ()), Err(TryPublishError::Full)), "it would lap the claim");
         let waits = thread::spawn(move || {
-            let published = other.publish(|_| ()).expect("open");
+            let published = other.publish_blank();
             (published, other)
         });
         thread::sleep(Duration::from_millis(20));
@@ -97,7 +95,7 @@ fn producers_without_stages_do_not_overtake_each_other() {
                     while got.len() < 2_000 {
                         match producer.try_publish(|_| ()) {
                             Ok(sequence) => got.push(sequence),
-                            Err(TryPublishError::Full) => got.push(producer.publish(|_| ()).expect("open")),
+                            Err(TryPublishError::Full) => got.push(producer.publish_blank()),
                             Err(error) => panic!("{error}"),
                         }
                     }
@@ -108,7 +106,7 @@ fn producers_without_stages_do_not_overtake_each_other() {
         let mut all: Vec<_> = feeds.into_iter().flat_map(|feed| feed.join().expect("no panic")).collect();
         all.sort_unstable();
         assert!(all.into_iter().eq(29..6_029));
-        assert_eq!(other.publish(|_| ()).expect("open"), 6_029);
+        assert_eq!(other.publish_blank(), 6_029);
         // A halt ends the wait for a claim that is never published.
         let held = one.claim(1).expect("open");
         (0..7).for_each(|_| assert!(other.publish(|_| ()).is_ok()));
@@ -117,6 +115,6 @@ fn producers_without_stages_do_not_overtake_each_other() {
         running.monitor().halt();
         waits.join().expect("no panic").expect_err("it was halted");
         held.abort();
-        running.join().map(drop).expect("nothing failed");
+        join_stages(running);
     });
 }

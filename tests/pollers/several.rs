@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{LONG, within};
+use crate::common::{LONG, Publishing, nothing, within};
 use disruptor_pipeline::{Poll, PollError, Poller, disruptor};
 
 /// Starts `$count` pipelines with one poller each. Returns producers, running pipelines and pollers.
@@ -33,7 +33,7 @@ fn poll_all_keeps_the_order_of_each_pipeline() {
                     for (mut producer, lane) in producers.into_iter().zip(0..) {
                         scope.spawn(move || {
                             for number in 0..10_000 {
-                                producer.publish(|event| *event = 10 * number + lane).expect("it is open");
+                                producer.publish_value(10 * number + lane);
                             }
                         });
                     }
@@ -69,20 +69,17 @@ fn poll_all_returns_idle_after_its_time_limit() {
         let (mut producers, _runnings, mut pollers) = start_pipelines!(2, Yielding);
         let begun = Instant::now();
         let limit = Duration::from_millis(20);
-        assert_eq!(
-            Poller::poll_all_within(&mut pollers, limit, |_, _, _| ()).expect("it is open"),
-            Poll::Idle
-        );
+        assert_eq!(Poller::poll_all_within(&mut pollers, limit, nothing).expect("it is open"), Poll::Idle);
         assert!(begun.elapsed() >= limit);
         // Published events are handled immediately, regardless of which pipeline they are in.
-        producers[1].publish(|event| *event = 7).expect("it is open");
+        producers[1].publish_value(7);
         let polled =
             Poller::poll_all_within(&mut pollers, Duration::ZERO, |event, _, _| assert_eq!(*event, 7));
         assert_eq!(polled.expect("it is open"), Poll::Handled(1));
         // The last event of each poller ends a batch.
         for producer in &mut producers {
             (0..2).for_each(|number| {
-                producer.publish(|event| *event = number).expect("it is open");
+                producer.publish_value(number);
             });
         }
         let mut ends = Vec::new();
@@ -98,7 +95,7 @@ fn poll_all_stops_with_its_closure_and_returns_the_other_events_later() {
         let (mut producers, _runnings, mut pollers) = start_pipelines!(2, Yielding);
         for (producer, lane) in producers.iter_mut().zip(0..) {
             (0..3).for_each(|number| {
-                producer.publish(|event| *event = 10 * lane + number).expect("there is room");
+                producer.publish_value(10 * lane + number);
             });
         }
         let mut seen = Vec::new();
@@ -133,19 +130,18 @@ fn poll_all_closes_with_a_reason_when_every_pipeline_has_ended() {
         let (mut producers, mut runnings, mut pollers) = start_pipelines!(2, Yielding);
         let mut last = producers.pop().expect("there are two");
         drop(producers);
-        last.publish(|event| *event = 7).expect("it is open");
+        last.publish_value(7);
         let polled = Poller::poll_all_within(&mut pollers, LONG, |event, _, _| assert_eq!(*event, 7));
         assert_eq!(polled.expect("one is open"), Poll::Handled(1));
         assert_eq!(
-            Poller::poll_all_within(&mut pollers, Duration::ZERO, |_, _, _| ()).expect("one is open"),
+            Poller::poll_all_within(&mut pollers, Duration::ZERO, nothing).expect("one is open"),
             Poll::Idle
         );
         runnings.pop().expect("there are two").halt().map(drop).expect("nothing failed");
         // One pipeline has ended normally, and the other was halted. The result doesn't depend on their order
         // in the list.
         for _ in 0..2 {
-            let Err(PollError::Closed(closed)) = Poller::poll_all_within(&mut pollers, LONG, |_, _, _| ())
-            else {
+            let Err(PollError::Closed(closed)) = Poller::poll_all_within(&mut pollers, LONG, nothing) else {
                 panic!("both have ended");
             };
             assert!(closed.is_halted(), "{closed}");
@@ -153,7 +149,7 @@ fn poll_all_closes_with_a_reason_when_every_pipeline_has_ended() {
         }
         // An empty list reports `Closed` immediately, so a loop that removes closed pollers terminates.
         pollers.clear();
-        let Err(PollError::Closed(closed)) = Poller::poll_all_within(&mut pollers, LONG, |_, _, _| ()) else {
+        let Err(PollError::Closed(closed)) = Poller::poll_all_within(&mut pollers, LONG, nothing) else {
             panic!("there are none");
         };
         assert!(closed.failure().is_none());
@@ -173,13 +169,12 @@ fn poll_all_reports_a_failure_rather_than_a_normal_end() {
             };
             pipeline.spawn_with_pollers().expect("it starts")
         });
-        start_pipelines[1].0.publish(|event| *event = -1).expect("it is open");
+        start_pipelines[1].0.publish_value(-1);
         let [(one, _first, one_polled), (other, _second, other_polled)] = start_pipelines;
         drop((one, other));
         let mut pollers = [one_polled.all, other_polled.all];
         for _ in 0..2 {
-            let Err(PollError::Closed(closed)) = Poller::poll_all_within(&mut pollers, LONG, |_, _, _| ())
-            else {
+            let Err(PollError::Closed(closed)) = Poller::poll_all_within(&mut pollers, LONG, nothing) else {
                 panic!("no event was passed on");
             };
             assert!(

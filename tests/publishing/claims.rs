@@ -2,11 +2,11 @@
 //! leaking a claim, or panicking while holding one.
 
 use std::mem::forget;
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::resume_unwind;
 use std::thread;
 use std::time::Duration;
 
-use crate::common::{Gate, LONG, until, within};
+use crate::common::{Gate, LONG, Publishing, catch, drop_and_join, until, within};
 use disruptor_pipeline::{BatchError, Claim, TimedBatchError, TooLarge, TryBatchError, disruptor};
 
 /// A pipeline whose stage waits at a gate before each event and records sequences and values.
@@ -48,14 +48,6 @@ macro_rules! run_and_record {
     }};
 }
 
-/// Runs a scenario with a single producer and with several.
-macro_rules! with_each_producer_kind {
-    ($scenario:ident) => {
-        within(concat!(stringify!($scenario), ", single"), || $scenario!(single));
-        within(concat!(stringify!($scenario), ", multi"), || $scenario!(multi));
-    };
-}
-
 macro_rules! write_in_any_order {
     ($producers:ident) => {{
         let ((), seen) = run_and_record!($producers, 8, |producer| {
@@ -89,7 +81,7 @@ macro_rules! write_in_any_order {
                     before.iter_mut().chain(after).for_each(|event| *event -= 2);
                     assert_eq!(claim.publish(), sequences);
                     next = sequences.end;
-                    assert_eq!(producer.publish(|event| *event = 10 * next).expect("open"), next);
+                    assert_eq!(producer.publish_value(10 * next), next);
                     next += 1;
                 }
             }
@@ -117,8 +109,7 @@ macro_rules! invisible_before_publish {
         assert_eq!(monitor.stages()[0].cursor, 0);
         claim.publish();
         until("they are handled", || monitor.stages()[0].cursor == 3);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -139,7 +130,7 @@ macro_rules! end_without_publishing {
                 let give_up = $give_up;
                 give_up(claim);
             }
-            producer.publish(|event| *event = 20).expect("open");
+            producer.publish_value(20);
         });
         assert!(seen.iter().map(|(_, value)| *value).eq(0..=20), "{seen:?}");
         let expected: Vec<i64> = $expected;
@@ -186,10 +177,10 @@ fn a_panic_aborts_the_open_claim() {
     macro_rules! panics {
         () => {
             |claim| {
-                let told = catch_unwind(AssertUnwindSafe(move || {
+                let told = catch(move || {
                     let _claim = claim;
                     resume_unwind(Box::new("half-way"));
-                }));
+                });
                 assert!(told.is_err());
             }
         };
@@ -261,13 +252,12 @@ macro_rules! leak_then_publish {
         producer.claim(2).map(forget).expect("open");
         // A publish call must abort the leaked claim even when the ring has free slots. Its event must be
         // handled without any further call by the producer.
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         until("what was published is handled", || monitor.stages()[0].cursor == $handled);
         producer.claim(2).map(forget).expect("open");
         producer.try_publish(|_| {}).expect("room");
         until("what was published is handled", || monitor.stages()[0].cursor == 2 * $handled);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -310,10 +300,9 @@ macro_rules! leak_then_drop_producer {
         .spawn()
         .expect("starts");
         let monitor = running.monitor();
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         producer.claim(2).map(forget).expect("open");
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         assert!(monitor.stages()[0].ended);
     }};
 }
@@ -342,8 +331,7 @@ macro_rules! drain_before_publish {
         assert!(matches!(producer.claim(0), Err(BatchError::Closed(_))));
         assert!(matches!(producer.try_claim(1), Err(TryBatchError::Closed(_))));
         assert!(matches!(producer.claim_within(Duration::MAX, 1), Err(TimedBatchError::Closed(_))));
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         let handled: &[i64] = $handled;
         assert!(handled.contains(&monitor.stages()[0].cursor));
     }};
@@ -399,8 +387,7 @@ macro_rules! refused_claims {
         assert!(waited >= limit);
         gate.open();
         assert_eq!(producer.claim(4).expect("open").sequences(), 4..8);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -495,7 +482,6 @@ fn a_claim_can_move_to_functions_and_other_threads() {
                 .join()
         })
         .expect("no panic");
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }

@@ -1,9 +1,9 @@
 //! The `clear` option: no slot keeps data after the last stages have handled it.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::resume_unwind;
 use std::sync::Arc;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, catch, drop_and_join, join_failed, until, within};
 use disruptor_pipeline::{Release, Sequence, disruptor};
 
 #[derive(Default)]
@@ -44,8 +44,7 @@ macro_rules! check_all_slots_are_cleared {
                 (1..RING).for_each(|_| producer.publish(|_| {}).map(drop).expect("open"));
                 until("all is cleared", || monitor.stages().iter().all(|stage| stage.backlog == 0));
             }
-            drop(producer);
-            running.join().map(drop).expect("no failure");
+            drop_and_join(producer, running);
             monitor.topology()
         })
     };
@@ -106,12 +105,12 @@ fn events_that_clear_does_not_get_are_dropped_at_the_end() {
                     resume_unwind(Box::new("a gap"));
                 }
             };
-            let told = catch_unwind(AssertUnwindSafe(|| producer.publish(write)));
+            let told = catch(|| producer.publish(write));
             assert_eq!(told.is_err(), n == 1);
         }
         assert_eq!(Arc::strong_count(&order), 1 + 6);
         gate.open();
-        let failure = running.join().map(drop).expect_err("it has failed");
+        let failure = join_failed(running);
         assert_eq!((failure.stage(), failure.sequence()), ("a", 3));
         assert_eq!(Arc::strong_count(&order), 1);
         drop(producer);
@@ -150,8 +149,7 @@ fn clear_gets_events_that_are_released_early() {
         middle.reached();
         assert_eq!(Arc::strong_count(&order), 1 + 4);
         middle.open();
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
         assert_eq!(Arc::strong_count(&order), 1);
     });
 }

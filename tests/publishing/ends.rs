@@ -1,12 +1,12 @@
 //! Publishing while the pipeline drains, and from inside another publication.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread;
 
 use disruptor_pipeline::{Cause, NestedPublish, Publisher, Sequence, disruptor};
 
-use crate::common::{Gate, until, until_ended, within};
+use crate::common::{Gate, Publishing, join_failed, join_stages, shared_counter, until, until_ended, within};
 
 fn ignore(_: &u64, _: Sequence, _: bool) {}
 
@@ -34,7 +34,7 @@ fn a_single_producer_learns_that_a_drain_has_ended_the_stages_during_its_call() 
                 _ => producer.claim(2).inspect(|_| drain()).expect("open").publish().is_empty(),
             };
             assert!(is_refused, "way {way}");
-            running.join().map(drop).expect("nothing fails");
+            join_stages(running);
         }
     });
 }
@@ -47,10 +47,10 @@ fn an_event_that_comes_while_the_stages_still_drain_is_handled() {
         let pipeline = disruptor! { event: u64; work(&*) = move |_| held.pass(); < work > };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let monitor = running.monitor();
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         assert_eq!(producer.publish(|_| monitor.drain()).expect("it is in time"), 1);
         gate.open();
-        running.join().map(drop).expect("nothing fails");
+        join_stages(running);
         assert_eq!(monitor.stages()[0].cursor, 2);
     });
 }
@@ -58,7 +58,7 @@ fn an_event_that_comes_while_the_stages_still_drain_is_handled() {
 macro_rules! race_with_a_drain {
     ($producers:ident) => {
         for _ in 0..50 {
-            let handled = Arc::new(AtomicI64::new(0));
+            let handled = shared_counter();
             let counter = Arc::clone(&handled);
             let count = move |_: &u64, _: Sequence, _: bool| _ = counter.fetch_add(1, Ordering::Relaxed);
             let pipeline = disruptor! { event: u64; producers: $producers; < count > };
@@ -75,8 +75,7 @@ macro_rules! race_with_a_drain {
 
 #[test]
 fn a_drain_handles_every_accepted_event() {
-    within("one producer", || race_with_a_drain!(single));
-    within("several producers", || race_with_a_drain!(multi));
+    with_each_producer_kind!(race_with_a_drain);
 }
 
 #[test]
@@ -88,7 +87,7 @@ fn publishing_inside_a_publication_fails_once_it_would_wait_for_itself() {
             let mut clone = producer.clone();
             // Waiting for the stage is no deadlock.
             for _ in 0..1000 {
-                producer.publish(|_| _ = clone.publish(|_| {}).expect("there is room")).expect("open");
+                producer.publish(|_| _ = clone.publish_blank()).expect("open");
             }
             let mut fill = || assert_eq!((0..).take_while(|_| clone.publish(|_| {}).is_ok()).count(), 3);
             match way {
@@ -96,7 +95,7 @@ fn publishing_inside_a_publication_fails_once_it_would_wait_for_itself() {
                 1 => drop(producer.publish_batch(1, |_| fill())),
                 _ => drop(producer.publish_if(|_| Ok::<_, ()>(()).map(|()| fill()))),
             }
-            let failure = running.join().map(drop).expect_err("it fails");
+            let failure = join_failed(running);
             assert_eq!((failure.stage(), failure.sequence()), ("producer", 2000));
             assert!(matches!(failure.cause(), Cause::Error(error) if error.is::<NestedPublish>()));
         }

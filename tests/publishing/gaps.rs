@@ -1,10 +1,10 @@
 //! Tests panics that occur while an event is being written. No stage may handle the half-written event, and
 //! all threads must continue.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::resume_unwind;
 use std::thread;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, catch, until, within};
 use disruptor_pipeline::wait::Wait;
 use disruptor_pipeline::{Batch, Handler, HandlerResult, Sequence, disruptor};
 
@@ -33,7 +33,7 @@ fn panic_quietly() -> ! {
 
 /// Returns the result of `attempt`, or `None` if it panics.
 fn catch_panic<T>(attempt: impl FnOnce() -> T) -> Option<T> {
-    catch_unwind(AssertUnwindSafe(attempt)).ok()
+    catch(attempt).ok()
 }
 
 /// Writes a batch, and panics at its last event if `panics` is set.

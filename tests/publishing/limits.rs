@@ -1,10 +1,12 @@
 //! Tests high sequences: the maximum sequence, counters close to their flag bits, and stamps that wrap
 //! around.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 
-use crate::common::{LONG, within};
+use crate::common::{
+    LONG, Locked, Publishing, drop_and_join, join_stages, nothing, shared_list, start_built, within,
+};
 use disruptor_pipeline::dynamic::{OnDrop, Poll, PollError, Stage};
 use disruptor_pipeline::{
     BatchError, Builder, Closed, Sequence, TimedPublishError, TryBatchError, TryPublishError, disruptor,
@@ -81,8 +83,7 @@ fn a_batch_across_the_last_sequence_is_refused_as_a_whole() {
         let Err(TryBatchError::Closed(closed)) = refused else { panic!("{refused:?}") };
         assert_eq!(closed.to_string(), USED_UP);
         assert!(!closed.is_halted() && closed.failure().is_none());
-        drop(producer);
-        running.join().expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -91,7 +92,7 @@ fn a_batch_across_the_last_sequence_is_refused_as_a_whole() {
 #[test]
 fn producers_that_wait_when_sequences_run_out_get_an_error() {
     within("blocked producers", || {
-        let seen = Arc::new(Mutex::new(Vec::new()));
+        let seen = shared_list();
         let witness = Arc::clone(&seen);
         let pipeline = disruptor! {
             event: i64;
@@ -100,7 +101,7 @@ fn producers_that_wait_when_sequences_run_out_get_an_error() {
             wait: Blocking::default();
             producer_wait: Blocking::default();
             first(&*) = |_| std::thread::sleep(std::time::Duration::from_micros(20));
-            last(&*, sequence) = move |_, n| witness.lock().expect("not poisoned").push(n);
+            last(&*, sequence) = move |_, n| witness.locked().push(n);
             < first + last >
         };
         let (producer, running) = pipeline.begin_at(END - 200).spawn().expect("starts");
@@ -125,9 +126,9 @@ fn producers_that_wait_when_sequences_run_out_get_an_error() {
             assert_eq!(told, USED_UP);
             published.extend(own);
         }
-        running.join().expect("no stage fails");
+        join_stages(running);
         published.sort_unstable();
-        assert_eq!(*seen.lock().expect("not poisoned"), published);
+        assert_eq!(*seen.locked(), published);
         // The refused claim had at most three events, so the last published sequence is close to the end.
         assert!((END - 2..=END).contains(&(published[published.len() - 1] + 1)), "{:?}", published.last());
     });
@@ -210,17 +211,16 @@ fn a_built_poller_begins_at_the_first_sequence_of_the_stream() {
         let (mut producer, running, mut pollers) = built.spawn_with_pollers().expect("starts");
         let mut audit = pollers.take("audit").expect("declared");
         for value in [5, 6] {
-            producer.publish(|event| *event = value).expect("open");
+            producer.publish_value(value);
         }
         let refused: Result<_, Closed> = producer.publish(|_| ());
         assert_eq!(refused.expect_err("the end").to_string(), USED_UP);
         let mut seen = Vec::new();
         let polled = audit.poll(|event, n, _| seen.push((n, *event))).expect("open");
         assert_eq!((polled, &seen[..]), (Poll::Handled(2), &[(END - 2, 5), (END - 1, 6)][..]));
-        let Err(PollError::Closed(closed)) = audit.poll(|_, _, _| ()) else { panic!("the end") };
+        let Err(PollError::Closed(closed)) = audit.poll(nothing) else { panic!("the end") };
         assert_eq!(closed.to_string(), USED_UP);
-        drop((producer, audit, pollers));
-        running.join().expect("no stage fails");
+        drop_and_join((producer, audit, pollers), running);
     });
 }
 
@@ -230,12 +230,11 @@ fn a_declared_poller_begins_at_the_first_sequence_of_the_stream() {
         let pipeline = disruptor! { event: i64; ring: 8; audit { poll: release }; < audit > };
         let (mut producer, running, mut pollers) =
             pipeline.begin_at(100).spawn_with_pollers().expect("starts");
-        producer.publish(|event| *event = 7).expect("open");
+        producer.publish_value(7);
         let mut seen = Vec::new();
         let polled = pollers.audit.poll(|event, n, _| seen.push((n, *event))).expect("open");
         assert_eq!((polled, &seen[..]), (Poll::Handled(1), &[(100, 7)][..]));
-        drop((producer, pollers));
-        running.join().expect("no stage fails");
+        drop_and_join((producer, pollers), running);
     });
 }
 
@@ -243,18 +242,14 @@ fn a_declared_poller_begins_at_the_first_sequence_of_the_stream() {
 fn built_stages_of_several_producers_begin_at_the_first_sequence_of_the_stream() {
     within("several producers", || {
         let mut builder = Builder::multi(8, i64::default);
-        let seen = Arc::new(Mutex::new(Vec::new()));
+        let seen = shared_list();
         let sees = Arc::clone(&seen);
-        let work =
-            move |event: &i64, n: Sequence, _: bool| sees.lock().expect("not poisoned").push((n, *event));
+        let work = move |event: &i64, n: Sequence, _: bool| sees.locked().push((n, *event));
         builder.begin_at(100).handle_events_with([Stage::new("work", work)]);
-        let (mut producer, running) = builder.build().expect("one stage").spawn().expect("starts");
-        for value in 0..20 {
-            producer.publish(|event| *event = value).expect("open");
-        }
-        drop(producer);
-        running.join().expect("no stage fails");
-        assert_eq!(*seen.lock().expect("not poisoned"), (0..20).map(|n| (100 + n, n)).collect::<Vec<_>>());
+        let (mut producer, running) = start_built(builder);
+        producer.publish_values(0..20);
+        drop_and_join(producer, running);
+        assert_eq!(*seen.locked(), (0..20).map(|n| (100 + n, n)).collect::<Vec<_>>());
     });
 }
 
@@ -267,8 +262,7 @@ fn begin_at_clamps_sequences_that_do_not_exist() {
             let (mut producer, running) = pipeline.begin_at(first).spawn().expect("starts");
             let published = producer.publish(|_| ());
             assert_eq!(published.ok(), (first < 0).then_some(0));
-            drop(producer);
-            running.join().expect("no stage fails");
+            drop_and_join(producer, running);
         });
     }
 }

@@ -1,10 +1,9 @@
 //! `publish_each` and `publish_batches`, which publish any number of events in one call, even more than the
 //! ring has slots.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use crate::common::{until, within};
+use crate::common::{Locked, Publishing, catch, drop_and_join, shared_list, until, within};
 use disruptor_pipeline::{Batch, BatchError, Closed, Monitor, Publisher, TooLarge, disruptor};
 
 /// Numbers the events of a batch.
@@ -26,7 +25,7 @@ fn publish_each_length(producer: &mut impl Publisher<Event = i64>) -> i64 {
             .expect("open");
         assert_eq!(indices.len(), 0);
         next += count as i64;
-        assert_eq!(producer.publish(|event| *event = next).expect("open"), next);
+        assert_eq!(producer.publish_value(next), next);
         next += 1;
     }
     next
@@ -68,8 +67,7 @@ macro_rules! publish_in_order {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let published = $publish(&mut producer);
         let monitor = running.monitor();
-        drop(producer);
-        running.join().map(drop).expect("each event has its value");
+        drop_and_join(producer, running);
         assert_eq!(monitor.stage("work").expect("there is one").cursor, published);
     }};
 }
@@ -102,8 +100,7 @@ macro_rules! visible_at_once {
         };
         producer.publish_each(40, |_, index| handled(index)).expect("open");
         producer.publish_batches(90, 2, |_, first| handled(40 + first)).expect("open");
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -134,25 +131,24 @@ macro_rules! panic_at_each_position {
         panic_at_each_position!($producers, $ring, publish_batches_until_panic, [0, 45, 54, 96]);
     }};
     ($producers:ident, $ring:tt, $publish:ident, $fatal:expr) => {{
-        let handled = Arc::new(Mutex::new(Vec::new()));
+        let handled = shared_list();
         let keeps = Arc::clone(&handled);
         let pipeline = disruptor! {
             event: i64;
             ring: $ring;
             producers: $producers;
-            work(&*) = move |value| keeps.lock().expect("not poisoned").push(*value);
+            work(&*) = move |value| keeps.locked().push(*value);
             < work >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         for fatal in $fatal {
-            let unwound = catch_unwind(AssertUnwindSafe(|| $publish(&mut producer, fatal)));
+            let unwound = catch(|| $publish(&mut producer, fatal));
             assert_eq!(unwound.expect_err("it panics").downcast_ref(), Some(&"no more"));
-            producer.publish(|event| *event = -1).expect("open");
+            producer.publish_value(-1);
         }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         let expected: Vec<i64> = $fatal.into_iter().flat_map(|fatal| (0..fatal as i64).chain([-1])).collect();
-        assert_eq!(*handled.lock().expect("not poisoned"), expected);
+        assert_eq!(*handled.locked(), expected);
     }};
 }
 
@@ -208,8 +204,7 @@ macro_rules! end_while_publishing {
             });
             refused.expect_err("the pipeline was ended");
             assert!((1_000..1_032).contains(&written), "the end was seen {} events later", written - 1_000);
-            drop(producer);
-            running.join().map(drop).expect("no stage fails");
+            drop_and_join(producer, running);
         }
     }};
 }
@@ -236,11 +231,10 @@ macro_rules! too_large {
         producer
             .publish_batches(2, usize::MAX, |batch, _| assert_eq!(batch.len(), 2))
             .expect("two have room");
-        let none = catch_unwind(AssertUnwindSafe(|| producer.publish_batches(1, 0, |_, _| {})));
+        let none = catch(|| producer.publish_batches(1, 0, |_, _| {}));
         let why = none.expect_err("no batch is empty");
         assert!(why.downcast_ref::<&str>().is_some_and(|why| why.contains("`size` is 0")));
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 

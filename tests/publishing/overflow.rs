@@ -2,8 +2,8 @@
 
 use std::thread;
 
-use crate::common::{Gate, until, within};
-use disruptor_pipeline::{Offered, Overflow, TryBatchError, TryPublishError, disruptor};
+use crate::common::{Gate, Publishing, drop_and_join, join_stages, until, within};
+use disruptor_pipeline::{Batch, Offered, Overflow, TryBatchError, TryPublishError, disruptor};
 
 /// A pipeline with a ring of 4 whose stage waits at a gate before each event and records it.
 macro_rules! held {
@@ -20,14 +20,6 @@ macro_rules! held {
             < work >
         }
     }};
-}
-
-/// Runs a scenario with a single producer and with several.
-macro_rules! with_each_producer_kind {
-    ($scenario:ident) => {
-        within(concat!(stringify!($scenario), ", single"), || $scenario!(single));
-        within(concat!(stringify!($scenario), ", multi"), || $scenario!(multi));
-    };
 }
 
 macro_rules! filled {
@@ -56,14 +48,13 @@ macro_rules! drops {
         gate.open();
         until("all are handled", || producer.free_slots() == 4);
         assert_eq!(producer.offer(|event| *event = 4).expect("room").published(), Some(4));
-        let write =
-            |batch: disruptor_pipeline::Batch<'_, i64>| batch.zip(5..).for_each(|(event, n)| *event = n);
+        let write = |batch: Batch<'_, i64>| batch.zip(5..).for_each(|(event, n)| *event = n);
         until("there is room", || producer.has_room(3));
         assert_eq!(producer.offer_batch(3, write).expect("room"), Offered::Published(5..8));
         monitor.halt();
         assert!(matches!(producer.offer(|_| panic!("written")), Err(TryPublishError::Closed(_))));
         assert!(matches!(producer.offer_batch(1, |_| panic!("written")), Err(TryBatchError::Closed(_))));
-        running.join().map(drop).expect("no stage fails");
+        join_stages(running);
         assert_eq!((producer.dropped(), monitor.dropped()), (20, 20));
     }};
 }
@@ -83,8 +74,7 @@ macro_rules! errs {
         assert!(matches!(producer.offer_batch(2, |_| panic!("written")), Err(TryBatchError::Full)));
         assert_eq!(producer.dropped(), 0);
         gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -101,7 +91,7 @@ macro_rules! blocks {
         filled!(producer);
         let waits = thread::spawn(move || {
             assert_eq!(producer.offer(|event| *event = 4).expect("open"), Offered::Published(4));
-            let write = |batch: disruptor_pipeline::Batch<'_, i64>| {
+            let write = |batch: Batch<'_, i64>| {
                 batch.zip(5..).for_each(|(event, n)| *event = n);
             };
             assert_eq!(producer.offer_batch(4, write).expect("open"), Offered::Published(5..9));
@@ -110,7 +100,7 @@ macro_rules! blocks {
         assert!(!waits.is_finished());
         gate.open();
         waits.join().expect("no panic");
-        running.join().map(drop).expect("no stage fails");
+        join_stages(running);
         assert_eq!((monitor.dropped(), monitor.published()), (0, 9));
     }};
 }
@@ -172,15 +162,14 @@ macro_rules! queries {
             );
             assert!((0..=4).all(|count| producer.has_room(count) == (count <= 4 - n)));
             assert!(!producer.has_room(usize::MAX));
-            producer.publish(|event| *event = n as i64).expect("open");
+            producer.publish_value(n as i64);
         }
         assert_eq!((producer.backlog(), producer.free_slots()), (4, 0));
         gate.open();
         until("all are handled", || producer.backlog() == 0);
         assert_eq!((producer.published(), producer.free_slots()), (4, 4));
         assert!(producer.has_room(4) && !producer.has_room(5));
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -204,15 +193,14 @@ fn the_backlog_counts_from_the_slowest_last_stage() {
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let monitor = running.monitor();
-        (0..5).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(0..5);
         until("the fast stage has handled everything", || {
             monitor.stage("fast").is_some_and(|stage| stage.cursor == 5)
         });
         assert_eq!((producer.backlog(), producer.free_slots()), (5, 3));
         gate.open();
         until("the slow stage has handled everything", || producer.backlog() == 0);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 

@@ -1,12 +1,11 @@
 //! Publishing single events and batches: with and without free slots, around the end of the ring, by one
 //! producer and by several.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Publishing, catch, drop_and_join, until, within};
 use disruptor_pipeline::wait::{Idle, Wait};
-use disruptor_pipeline::{BatchError, TooLarge, TryBatchError, TryPublishError, disruptor};
+use disruptor_pipeline::{Batch, BatchError, TooLarge, TryBatchError, TryPublishError, disruptor};
 
 /// A pipeline whose stage waits at a gate before each event and asserts the order of the events.
 macro_rules! held {
@@ -45,8 +44,7 @@ macro_rules! full {
         until("the ring is empty", || monitor.free_slots() == $ring);
         let all = producer.try_publish_batch($ring, |batch| assert_eq!(batch.len(), $ring));
         assert_eq!(all.expect("every slot is free"), $ring..2 * $ring);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -72,8 +70,7 @@ macro_rules! too_large {
         }
         assert_eq!(running.monitor().published(), $ring);
         gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -96,8 +93,7 @@ macro_rules! empty_batches {
             assert_eq!(producer.try_publish(|_| {}).is_ok(), n < $ring);
         }
         gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -113,7 +109,7 @@ fn an_empty_batch_does_not_queue_behind_blocked_producers() {
         let gate = Gate::default();
         let (mut producer, running) = held!(multi, 2, gate).spawn().expect("starts");
         let (mut blocked, mut other, mut third) = (producer.clone(), producer.clone(), producer.clone());
-        (0..2).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(0..2);
         let monitor = running.monitor();
         let blocked = thread::spawn(move || blocked.publish(|_| {}).map(drop));
         until("it waits", || monitor.published() == 3);
@@ -125,8 +121,7 @@ fn an_empty_batch_does_not_queue_behind_blocked_producers() {
         assert!(tried.expect("an empty batch always fits"));
         gate.open();
         blocked.join().expect("no panic").expect("open");
-        drop((producer, other));
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join((producer, other), running);
     });
 }
 
@@ -140,7 +135,7 @@ macro_rules! wrap_around_the_ring {
         for round in 0..2 * ring {
             for count in 0..=ring {
                 let at = next as usize % ring;
-                let write = |batch: disruptor_pipeline::Batch<'_, i64>| {
+                let write = |batch: Batch<'_, i64>| {
                     assert_eq!(batch.len(), count);
                     let (before, after) = batch.into_slices();
                     assert_eq!(
@@ -154,13 +149,12 @@ macro_rules! wrap_around_the_ring {
                 next = sequences.end;
             }
             if round % 2 == 0 {
-                assert_eq!(producer.publish(|event| *event = next).expect("open"), next);
+                assert_eq!(producer.publish_value(next), next);
                 next += 1;
             }
         }
         let monitor = running.monitor();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         assert_eq!(monitor.stage("work").expect("there is one").cursor, next);
     }};
 }
@@ -180,15 +174,15 @@ fn events_after_an_aborted_batch_reuse_its_slots() {
         let mut next = 0;
         for count in 1..=RING {
             for after in 1..=RING {
-                let given_up = catch_unwind(AssertUnwindSafe(|| {
+                let given_up = catch(|| {
                     producer.publish_batch(count, |mut batch| {
                         batch.by_ref().for_each(|event| *event = -1);
                         panic!("the writer's");
                     })
-                }));
+                });
                 assert!(given_up.is_err());
                 for _ in 0..after {
-                    assert_eq!(producer.publish(|event| *event = next).expect("open"), next);
+                    assert_eq!(producer.publish_value(next), next);
                     next += 1;
                 }
             }
@@ -228,7 +222,7 @@ fn a_producer_goes_on_at_the_same_sequence_after_its_wait_panicked() {
             while producer.try_publish(|event| *event = next).is_ok() {
                 next += 1;
             }
-            let waits = catch_unwind(AssertUnwindSafe(|| producer.publish_batch(count, |_| ())));
+            let waits = catch(|| producer.publish_batch(count, |_| ()));
             assert!(waits.is_err(), "there was no room for {count}");
             work.take(count)
                 .poll(|value, sequence, _| {
@@ -236,7 +230,7 @@ fn a_producer_goes_on_at_the_same_sequence_after_its_wait_panicked() {
                     seen += 1;
                 })
                 .expect("open");
-            assert_eq!(producer.publish(|event| *event = next).expect("open"), next);
+            assert_eq!(producer.publish_value(next), next);
             next += 1;
         }
     });
@@ -254,7 +248,7 @@ fn a_batch_of_zero_sized_events_is_one_slice() {
     };
     let fed = pipeline.run(|producer| {
         for count in (0..=8).chain([5, 7, 5]) {
-            let write = |batch: disruptor_pipeline::Batch<'_, ()>| {
+            let write = |batch: Batch<'_, ()>| {
                 let (before, after) = batch.into_slices();
                 assert_eq!((before.len(), after.len()), (count, 0));
             };
@@ -299,7 +293,7 @@ macro_rules! publish_together {
         let (mut producer, running) = held!($producers, $ring, gate).spawn().expect("starts");
         let monitor = running.monitor();
         for first in (0..8).map(|round| round * $ring) {
-            let write = |batch: disruptor_pipeline::Batch<'_, i64>| {
+            let write = |batch: Batch<'_, i64>| {
                 for event in batch {
                     *event = 1;
                     // The claim covers the whole ring, so the stage has handled all earlier events. It must
@@ -309,8 +303,7 @@ macro_rules! publish_together {
             };
             assert_eq!(producer.publish_batch($ring, write).expect("open"), first..first + $ring);
         }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -336,9 +329,7 @@ fn batches_of_several_producers_do_not_interleave() {
                     let mut producer = producer.clone();
                     scope.spawn(move || {
                         for number in 0..2_000 {
-                            let fill = |batch: disruptor_pipeline::Batch<'_, _>| {
-                                batch.for_each(|event| *event = (id, number))
-                            };
+                            let fill = |batch: Batch<'_, _>| batch.for_each(|event| *event = (id, number));
                             producer.publish_batch(1 + (number + id) % 8, fill).expect("open");
                         }
                     });

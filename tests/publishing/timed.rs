@@ -5,7 +5,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::common::{Gate, LONG, until, within};
+use crate::common::{Gate, LONG, Publishing, drop_and_join, join_failed, join_stages, until, within};
 use disruptor_pipeline::wait::{Idle, Wait};
 use disruptor_pipeline::{TimedBatchError, TimedPublishError, TryPublishError, disruptor};
 
@@ -73,7 +73,7 @@ macro_rules! time_out {
             assert!(matches!(told, Err(TimedBatchError::Closed(_))), "{told:?}");
             let told = producer.publish_batch_within(LONG, 0, |_| {});
             assert!(matches!(told, Err(TimedBatchError::Closed(_))), "{told:?}");
-            running.join().map(drop).expect_err("nine");
+            join_failed(running);
         })
     };
 }
@@ -92,7 +92,7 @@ fn the_end_of_the_pipeline_ends_a_timed_wait(wait: impl Wait + Clone) {
             let gate = Gate::default();
             let (mut producer, running) = held!(multi, wait.clone(), gate);
             let monitor = running.monitor();
-            (0..4).for_each(|n| assert_eq!(producer.publish(|event| *event = n).expect("open"), n));
+            (0..4).for_each(|n| assert_eq!(producer.publish_value(n), n));
             let (mut other, mut alone) = (producer.clone(), producer);
             let waits = [
                 thread::spawn(move || alone.publish_within(LONG, |_| panic!("written"))),
@@ -112,7 +112,7 @@ fn the_end_of_the_pipeline_ends_a_timed_wait(wait: impl Wait + Clone) {
                 assert_eq!(closed.is_halted(), end == 1);
             }
             gate.open();
-            running.join().map(drop).expect("no stage fails");
+            join_stages(running);
             assert_eq!(monitor.published(), 4);
         }
     })
@@ -145,12 +145,11 @@ fn a_parked_producer_wakes_at_its_time_limit() {
             let gate = Gate::default();
             let wait = Parks(park);
             let (mut producer, running) = held!(multi, wait, gate);
-            (0..4).for_each(|n| assert_eq!(producer.publish(|event| *event = n).expect("open"), n));
+            (0..4).for_each(|n| assert_eq!(producer.publish_value(n), n));
             let told = producer.publish_within(SHORT, |_| panic!("written"));
             assert!(matches!(told, Err(TimedPublishError::Timeout { .. })), "{told:?}");
             gate.open();
-            drop(producer);
-            running.join().map(drop).expect("no stage fails");
+            drop_and_join(producer, running);
         });
     }
 }
@@ -172,12 +171,11 @@ fn the_time_limit_covers_all_last_stages_together() {
             < (a, b, c) >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         let told = producer.publish_within(SHORT, |_| panic!("written"));
         assert!(matches!(told, Err(TimedPublishError::Timeout { .. })), "{told:?}");
         held.open();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -244,7 +242,7 @@ fn a_timeout_does_not_disturb_a_producer_that_waits_without_limit() {
         let (mut producer, running) = held!(multi, disruptor_pipeline::wait::Blocking::after(0), gate);
         let monitor = running.monitor();
         let mut patient = producer.clone();
-        (0..4).for_each(|n| assert_eq!(producer.publish(|event| *event = n).expect("open"), n));
+        (0..4).for_each(|n| assert_eq!(producer.publish_value(n), n));
         let patient = thread::spawn(move || patient.publish(|event| *event = 4).map(drop));
         until("it waits", || monitor.published() == 5);
         assert!(matches!(producer.publish_within(SHORT, |_| {}), Err(TimedPublishError::Timeout { .. })));
@@ -252,8 +250,7 @@ fn a_timeout_does_not_disturb_a_producer_that_waits_without_limit() {
         gate.open();
         assert_eq!(producer.publish_within(LONG, |event| *event = 5).expect("room"), 5);
         patient.join().expect("no panic").expect("open");
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -309,7 +306,7 @@ fn a_producer_with_a_deadline_gets_its_turn_among_those_without() {
                 assert_eq!(turn.join().expect("no panic"), 5);
                 drop((hold, waiting, step));
             });
-            running.join().map(drop).expect("no stage fails");
+            join_stages(running);
         });
     }
 }
@@ -333,11 +330,10 @@ fn a_producer_does_not_give_way_for_ever_to_a_batch_that_its_own_claim_blocks() 
             let batch = scope.spawn(move || timed.publish_batch_within(Duration::MAX, 4, |_| {}));
             waiting.recv().expect("the batch waits");
             drop(waiting);
-            assert_eq!(Clone::clone(&idle).publish(|_| {}).expect("open"), 1);
+            assert_eq!(Clone::clone(&idle).publish_blank(), 1);
             claim.publish();
             assert_eq!(batch.join().expect("no panic").expect("its turn comes"), 2..6);
         });
-        drop((holder, idle));
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join((holder, idle), running);
     });
 }

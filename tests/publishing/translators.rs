@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-use crate::common::{Gate, LONG, within};
+use crate::common::{Gate, LONG, catch, join_stages, within};
 use disruptor_pipeline::{
     BatchError, Sequence, TimedBatchError, TimedPublishError, TryBatchError, TryPublishError, disruptor,
 };
@@ -60,8 +60,7 @@ macro_rules! one_by_one {
 
 #[test]
 fn publish_with_writes_each_event_from_its_arguments() {
-    within("translators, single", || one_by_one!(single));
-    within("translators, multi", || one_by_one!(multi));
+    with_each_producer_kind!(one_by_one);
 }
 
 #[test]
@@ -136,8 +135,7 @@ macro_rules! batches {
 
 #[test]
 fn publish_batch_with_calls_the_translator_for_each_argument() {
-    within("batches, single", || batches!(single));
-    within("batches, multi", || batches!(multi));
+    with_each_producer_kind!(batches);
 }
 
 /// An iterator that reports a length of `said` but yields `gives` items.
@@ -167,12 +165,12 @@ macro_rules! lies {
             producer.publish_with(fill, (1, 1)).expect("open");
             for (said, gives) in [(3, 2), (3, 0), (3, 4), (1, 2), (4, 1), (0, 1), (2, usize::MAX)] {
                 let lies = || WrongLength { said, gives };
-                let told = catch_unwind(AssertUnwindSafe(|| producer.publish_batch_with(fill, lies())));
+                let told = catch(|| producer.publish_batch_with(fill, lies()));
                 let told = *told.expect_err("the length is wrong").downcast::<String>().expect("a text");
                 assert!(told.contains(&format!("reported a length of {said}, but yielded ")), "{told}");
                 let within = AssertUnwindSafe(|| producer.publish_batch_with_within(LONG, fill, lies()));
                 assert!(catch_unwind(within).is_err());
-                let tried = catch_unwind(AssertUnwindSafe(|| producer.try_publish_batch_with(fill, lies())));
+                let tried = catch(|| producer.try_publish_batch_with(fill, lies()));
                 assert!(matches!(tried, Err(_) | Ok(Err(TryBatchError::Full))));
                 producer.publish_with(fill, (1, 1)).expect("open");
             }
@@ -186,8 +184,7 @@ macro_rules! lies {
 
 #[test]
 fn an_iterator_with_a_wrong_length_publishes_nothing() {
-    within("a wrong length, single", || lies!(single));
-    within("a wrong length, multi", || lies!(multi));
+    with_each_producer_kind!(lies);
 }
 
 macro_rules! panics {
@@ -201,13 +198,9 @@ macro_rules! panics {
         }
         let seen = run_and_record!($producers, 4, |producer| {
             for _ in 0..10 {
-                assert!(
-                    catch_unwind(AssertUnwindSafe(|| producer.publish_with(write_half, (true,)))).is_err()
-                );
+                assert!(catch(|| producer.publish_with(write_half, (true,))).is_err());
                 let last = [(false,), (false,), (true,)];
-                assert!(
-                    catch_unwind(AssertUnwindSafe(|| producer.publish_batch_with(write_half, last))).is_err()
-                );
+                assert!(catch(|| producer.publish_batch_with(write_half, last)).is_err());
                 producer.publish_with(write_half, (false,)).expect("open");
             }
         });
@@ -218,8 +211,7 @@ macro_rules! panics {
 
 #[test]
 fn a_translator_that_panics_publishes_nothing() {
-    within("panics, single", || panics!(single));
-    within("panics, multi", || panics!(multi));
+    with_each_producer_kind!(panics);
 }
 
 macro_rules! refused {
@@ -253,12 +245,11 @@ macro_rules! refused {
         assert!(producer.publish_with(never, ()).expect_err("closed").is_halted());
         assert!(matches!(producer.publish_batch_with(never, [(); 0]), Err(BatchError::Closed(_))));
         gate.open();
-        running.join().map(drop).expect("no stage fails");
+        join_stages(running);
     }};
 }
 
 #[test]
 fn a_refused_call_does_not_call_the_translator() {
-    within("refused, single", || refused!(single));
-    within("refused, multi", || refused!(multi));
+    with_each_producer_kind!(refused);
 }

@@ -1,6 +1,6 @@
 //! The lifecycle calls of a handler: their order and their number.
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Publishing, until, within};
 use disruptor_pipeline::{Handler, HandlerMut, HandlerResult, Sequence, disruptor};
 
 /// Records the lifecycle calls of a handler and asserts their order.
@@ -88,7 +88,7 @@ macro_rules! check_life_cycle {
                 < reads -> writes >
             };
             let (mut producer, running) = pipeline.spawn().expect("starts");
-            (0..$events).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+            (0..$events).for_each(|n| assert_eq!(producer.publish_blank(), n));
             drop(producer);
             let handlers = running.join().expect("no stage fails");
             for diary in [handlers.reads, handlers.writes] {
@@ -129,7 +129,7 @@ fn a_batch_that_wraps_around_the_ring_is_announced_and_closed_once() {
                     < reads -> writes >
                 };
                 let (mut producer, running) = pipeline.spawn().expect("starts");
-                assert_eq!(producer.publish(|_| {}).expect("open"), 0);
+                assert_eq!(producer.publish_blank(), 0);
                 gate.reached();
                 assert_eq!(producer.publish_batch(7, |_| {}).expect("open"), 1..8);
                 gate.open();

@@ -7,7 +7,7 @@ use std::sync::mpsc::channel;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use crate::common::{LONG, within};
+use crate::common::{LONG, Publishing, within};
 use disruptor_pipeline::{Handler, HandlerMut, HandlerResult, JoinError, Sequence, disruptor};
 
 #[derive(Default)]
@@ -218,7 +218,7 @@ fn a_hook_that_panics_fails_its_stage() {
         assert_eq!(failure.to_string(), "stage `work` panicked at sequence 0: not now");
         let pipeline = disruptor! { work { stop: |_| panic!("not now") } = work; < work > };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         drop(producer);
         let failure = running.join().err().expect("fails");
         assert_eq!(failure.to_string(), "stage `work` panicked at sequence 1: not now");

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-use crate::common::within;
+use crate::common::{Publishing, drop_and_join, shared_counter, within};
 use disruptor_pipeline::{Monitor, Sequence, disruptor};
 
 /// The stages of `< (a, b) -> d -> f > < b -> (c, e) > < c -> g >`, each with the indices of the stages
@@ -183,8 +183,7 @@ fn the_run_plan_lists_the_stages_that_share_a_thread() {
     let (producer, running) = pipeline.spawn().expect("it starts");
     let stages: Vec<_> = running.plan().threads.iter().map(|thread| thread.stages.join("+")).collect();
     assert_eq!(stages, ["a+b", "work[0]", "work[1]", "c", "d"]);
-    drop(producer);
-    running.join().map(drop).expect("no stage fails");
+    drop_and_join(producer, running);
 }
 
 #[test]
@@ -200,7 +199,7 @@ fn a_named_pipeline_runs_on_fewer_threads_than_stages() {
             c(sequence);
             < (a, b) -> c >
         }
-        let count = Arc::new(AtomicI64::new(0));
+        let count = shared_counter();
         let [a, b, c] = std::array::from_fn(|_| {
             let count = count.clone();
             move |_: Sequence| {
@@ -210,11 +209,8 @@ fn a_named_pipeline_runs_on_fewer_threads_than_stages() {
         let (mut producer, running): (FewerProducer, _) =
             Fewer { a, b, c }.pipeline().spawn().expect("it starts");
         assert_eq!(running.plan().threads.len(), 1);
-        for _ in 0..100 {
-            producer.publish(|_| {}).expect("open");
-        }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        producer.publish_blanks(100);
+        drop_and_join(producer, running);
         assert_eq!(count.load(Ordering::Relaxed), 300);
     });
 }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::common::{Gate, within};
+use crate::common::{Gate, Locked, Publishing, drop_and_join, join_stages, shared_list, within};
 use disruptor_pipeline::{
     Decision, Filter, Handler, HandlerMut, HandlerResult, Monitor, Poll, Release, Sequence, disruptor,
 };
@@ -17,7 +17,7 @@ struct Seen {
 
 impl Seen {
     fn all(&self) -> Vec<Sequence> {
-        self.events.lock().expect("not poisoned").clone()
+        self.events.locked().clone()
     }
 }
 
@@ -29,7 +29,7 @@ impl Handler<i64> for Seen {
 
     fn on_event(&mut self, event: &i64, sequence: Sequence, end_of_batch: bool) -> HandlerResult {
         assert_eq!(*event, sequence);
-        self.events.lock().expect("not poisoned").push(sequence);
+        self.events.locked().push(sequence);
         self.in_batch -= 1;
         assert_eq!(end_of_batch, self.in_batch == 0, "at {sequence}");
         Ok(())
@@ -50,7 +50,7 @@ macro_rules! publish {
         (8..$events).for_each(publish);
         drop(producer);
         let monitor = running.monitor();
-        running.join().map(drop).expect("no stage fails");
+        join_stages(running);
         monitor
     }};
 }
@@ -213,7 +213,7 @@ fn a_retry_decides_again_which_events_are_withheld() {
 #[test]
 fn a_slice_is_withheld_whole_and_later_slices_omit_withheld_events() {
     within("slices", || {
-        let (gate, slices) = (Gate::default(), Arc::new(Mutex::new(Vec::new())));
+        let (gate, slices) = (Gate::default(), shared_list());
         let (held, seen) = (gate.clone(), Arc::clone(&slices));
         let pipeline = disruptor! {
             event: i64;
@@ -224,18 +224,17 @@ fn a_slice_is_withheld_whole_and_later_slices_omit_withheld_events() {
             };
             second(sequence) = |sequence| if sequence == 4 { Filter::Withhold } else { Filter::Pass };
             third(&[*], end_of_batch) = move |events, end| {
-                seen.lock().expect("not poisoned").push((events.to_vec(), end));
+                seen.locked().push((events.to_vec(), end));
             };
             < first -> second -> third >
         };
         publish!(8, gate, pipeline);
         // Compare only the concatenated events, because the slice boundaries depend on how `second` happens
         // to batch them.
-        let seen: Vec<_> =
-            slices.lock().expect("not poisoned").iter().flat_map(|(events, _)| events.clone()).collect();
+        let seen: Vec<_> = slices.locked().iter().flat_map(|(events, _)| events.clone()).collect();
         assert_eq!(seen, [1, 2, 3, 5, 6, 7]);
-        assert!(slices.lock().expect("not poisoned").iter().all(|(events, _)| !events.contains(&4)));
-        assert!(slices.lock().expect("not poisoned").last().is_some_and(|(_, end)| *end));
+        assert!(slices.locked().iter().all(|(events, _)| !events.contains(&4)));
+        assert!(slices.locked().last().is_some_and(|(_, end)| *end));
     });
 }
 
@@ -243,7 +242,7 @@ fn a_slice_is_withheld_whole_and_later_slices_omit_withheld_events() {
 fn filter(every: i64, seen: &Seen) -> impl FnMut(Sequence) -> Filter + use<> {
     let seen = seen.clone();
     move |sequence| {
-        seen.events.lock().expect("not poisoned").push(sequence);
+        seen.events.locked().push(sequence);
         if sequence % every == 0 { Filter::Withhold } else { Filter::Pass }
     }
 }
@@ -357,9 +356,8 @@ fn a_poller_omits_withheld_events() {
         assert_eq!(seen, odd(80));
         // After the poller is dropped, the downstream stage continues and still doesn't see the withheld
         // events.
-        (80..90).for_each(|event| producer.publish(|slot| *slot = event).map(drop).expect("open"));
-        drop((polled, producer));
-        running.join().map(drop).expect("no stage fails");
+        producer.publish_values(80..90);
+        drop_and_join((polled, producer), running);
         assert_eq!(monitor.snapshot().stages[2].counters.events, 45);
     });
 }
@@ -368,21 +366,20 @@ fn a_poller_omits_withheld_events() {
 #[test]
 fn clear_gets_withheld_events_too() {
     within("clear", || {
-        let cleared = Arc::new(Mutex::new(Vec::new()));
+        let cleared = shared_list();
         let seen = Arc::clone(&cleared);
         let pipeline = disruptor! {
             event: i64;
             ring: 8;
-            clear: move |event: &mut i64| seen.lock().expect("not poisoned").push(*event);
+            clear: move |event: &mut i64| seen.locked().push(*event);
             work(sequence) = check_only_odd_pass;
             after(sequence) = |sequence| assert_eq!(sequence % 2, 1);
             < work -> after >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        (0..EVENTS).for_each(|event| producer.publish(|slot| *slot = event).map(drop).expect("open"));
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
-        assert_eq!(*cleared.lock().expect("not poisoned"), (0..EVENTS).collect::<Vec<_>>());
+        producer.publish_values(0..EVENTS);
+        drop_and_join(producer, running);
+        assert_eq!(*cleared.locked(), (0..EVENTS).collect::<Vec<_>>());
     });
 }
 

@@ -1,12 +1,12 @@
 //! Fused stages share a thread, but keep the graph's order. They fail and stop just like stages that have
 //! their own threads.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread;
 
-use crate::common::{FewTypes, Gate, until, within};
+use crate::common::{FewTypes, Gate, Publishing, catch, drop_and_join, join_failed, until, within};
 use disruptor_pipeline::wait::{
     Blocking, BusySpin, LiteBlocking, PhasedBackoff, Sleeping, SpinHint, TimeoutBlocking, Wait, Yielding,
 };
@@ -96,9 +96,8 @@ fn every_stage_sees_all_events_in_order(wait: impl Wait + Clone, events: i64) {
                     let script = StageScript::new(usize::MAX, false);
                     let (mut producer, running) =
                         pipeline!(script, own, $producers, $ring, $ring).spawn().expect("starts");
-                    (0..events).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
-                    drop(producer);
-                    running.join().map(drop).expect("no stage fails");
+                    producer.publish_sequences(0..events);
+                    drop_and_join(producer, running);
                     assert_eq!(script.handled(), [events; 6]);
                 });
             }
@@ -128,7 +127,7 @@ fn a_failing_stage_does_not_stop_independent_stages(wait: impl Wait + Clone) {
                 until("the ring is full", || monitor.published() >= CAPACITY && last() == FAILS_AT);
                 script.gate.open();
                 let (closed, _producer) = publishing.join().expect("producers do not panic");
-                let failure = running.join().map(drop).expect_err("a stage has failed");
+                let failure = join_failed(running);
                 for failure in [&failure, closed.failure().expect("the same")] {
                     assert_eq!((failure.stage(), failure.sequence()), (STAGES[stage].0, FAILS_AT));
                     assert_eq!(failure.is_panic(), panics);
@@ -208,7 +207,7 @@ fn a_fused_stage_has_its_own_life_cycle_batch_limit_and_error_policy() {
             < first + second >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         gate.reached();
         for n in 1..9 {
             let hole = n == 3 || n == 8;
@@ -217,7 +216,7 @@ fn a_fused_stage_has_its_own_life_cycle_batch_limit_and_error_policy() {
                     resume_unwind(Box::new("a gap"))
                 }
             };
-            let told = catch_unwind(AssertUnwindSafe(|| producer.publish(write)));
+            let told = catch(|| producer.publish(write));
             assert_eq!(told.is_err(), hole);
         }
         drop(producer);
@@ -243,9 +242,9 @@ fn a_halt_ends_fused_stages_after_their_current_batch() {
         let second = CallLog::default();
         let pipeline = disruptor! { event: i64; ring: 64; first { batch: 4 }; < first + second > };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).expect("open");
+        producer.publish_blank();
         begin.reached();
-        (1..30).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(1..30);
         begin.open();
         middle.reached();
         running.monitor().halt();

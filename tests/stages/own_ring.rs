@@ -4,7 +4,7 @@
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
-use crate::common::{Gate, within};
+use crate::common::{Gate, Publishing, drop_and_join, start_built, within};
 use disruptor_pipeline::dynamic::Stage;
 use disruptor_pipeline::{Builder, Cause, Closed, Failure, OwnRing, Sequence, TryPublishError, disruptor};
 
@@ -41,7 +41,7 @@ fn a_stage_that_fills_its_own_ring_gets_an_error_instead_of_a_deadlock() {
         }
         .spawn()
         .expect("it starts");
-        producer.publish(|event| *event = 1).expect("there is room");
+        producer.publish_value(1);
         let boxed: Box<dyn FnMut() -> Result<Sequence, Closed> + Send> =
             Box::new(move || producer.publish(|event| *event += 1));
         give.send(boxed).expect("it is taken");
@@ -83,7 +83,7 @@ fn a_stage_that_fills_its_own_ring_also_ends_the_producers_that_wait_after_it() 
         let mut feeder = producer.clone();
         gone.open();
         for _ in 0..4 {
-            feeder.publish(|event| *event = 1).expect("there is room");
+            feeder.publish_value(1);
         }
         // These producers wait for a free slot. Some of their claims precede the stage's claim, and some
         // follow it.
@@ -128,16 +128,15 @@ fn a_stage_may_publish_to_its_own_ring_when_only_other_stages_block_it() {
             }
         };
         builder.handle_events_with([Stage::new("fast", fast).batch(1), Stage::new("slow", slow).batch(1)]);
-        let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
+        let (mut producer, running) = start_built(builder);
         for _ in 0..5 {
-            producer.publish(|event| *event = 0).expect("there will be room");
+            producer.publish_value(0);
         }
         let mut own = producer.clone();
         give.send(Box::new(move || own.publish(|event| *event = 1))).expect("it is taken");
         thread::sleep(std::time::Duration::from_millis(20));
         gate.open();
-        drop(producer);
-        running.join().expect("no stage waits for itself");
+        drop_and_join(producer, running);
     });
 }
 
@@ -155,8 +154,8 @@ fn try_publish_from_a_stage_into_its_full_ring_returns_full() {
             while publish.as_mut().is_some_and(|publish| publish()) {}
             let _ = full.send(());
         })]);
-        let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
-        producer.publish(|event| *event = 1).expect("there is room");
+        let (mut producer, running) = start_built(builder);
+        producer.publish_value(1);
         give.send(Box::new(move || match producer.try_publish(|_| ()) {
             Ok(_) => true,
             Err(TryPublishError::Full | TryPublishError::Closed(_)) => false,

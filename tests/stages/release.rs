@@ -1,10 +1,10 @@
 //! Tests handlers that release the first events of a batch early. Downstream stages receive the released
 //! events, but not the rest of the batch.
 
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::panic::resume_unwind;
 use std::sync::{Arc, Mutex};
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Locked, Publishing, catch, drop_and_join, shared_list, until, within};
 use disruptor_pipeline::{All, Handler, HandlerMut, HandlerResult, Release, Sequence, disruptor};
 
 /// A handler that releases its batch early at selected events. One gate blocks it on the first event, so that
@@ -29,18 +29,18 @@ impl ReleasingHandler {
 
     fn failing(releases: &[Sequence], fails: &[(Sequence, u32)]) -> Self {
         let slow = Self::new(releases, -1);
-        *slow.fails.lock().expect("not poisoned") = fails.to_vec();
+        *slow.fails.locked() = fails.to_vec();
         slow
     }
 
     fn note(&self, call: String) {
-        let mut calls = self.calls.lock().expect("not poisoned");
+        let mut calls = self.calls.locked();
         assert!(calls.len() < 80, "retried without end");
         calls.push(call);
     }
 
     fn calls(&self) -> String {
-        self.calls.lock().expect("not poisoned").join(" ")
+        self.calls.locked().join(" ")
     }
 
     fn event(&mut self, sequence: Sequence, end: bool) -> Result<Release, String> {
@@ -52,7 +52,7 @@ impl ReleasingHandler {
             self.middle_gate.pass();
         }
         self.note(format!("{sequence}{}", if end { "." } else { "" }));
-        let mut fails = self.fails.lock().expect("not poisoned");
+        let mut fails = self.fails.locked();
         if let Some((_, times)) = fails.iter_mut().find(|(at, times)| *at == sequence && *times > 0) {
             *times -= 1;
             return Err(format!("no {sequence}"));
@@ -92,7 +92,7 @@ macro_rules! release_early {
         within(concat!("half way: ", stringify!($($work)*)), || {
             let $slow = ReleasingHandler::new(&[3], 5);
             let slow = $slow.clone();
-            let after = Arc::new(Mutex::new(Vec::new()));
+            let after = shared_list();
             let seen = Arc::clone(&after);
             let pipeline = disruptor! {
                 event: i64;
@@ -102,27 +102,26 @@ macro_rules! release_early {
                 wait: Blocking;
                 producer_wait: Blocking;
                 $($work)*
-                after(sequence) = move |n| seen.lock().expect("not poisoned").push(n);
+                after(sequence) = move |n| seen.locked().push(n);
                 < work -> after >
             };
             let (mut producer, running) = pipeline.spawn().expect("starts");
             let monitor = running.monitor();
             let cursor = |name| monitor.stage(name).expect("there is one").cursor;
-            producer.publish(|_| {}).map(drop).expect("open");
+            producer.publish_blank();
             slow.first_gate.reached();
-            (1..8).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+            producer.publish_sequences(1..8);
             slow.first_gate.open();
             slow.middle_gate.reached();
             until("the later stage goes on", || cursor("after") == 4);
             assert_eq!(cursor("work"), 4);
             // Exactly four slots are free.
-            (8..12).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+            producer.publish_sequences(8..12);
             assert!(producer.try_publish(|_| {}).is_err());
             assert_eq!((cursor("work"), cursor("after")), (4, 4));
             slow.middle_gate.open();
-            drop(producer);
-            running.join().map(drop).expect("no failure");
-            assert_eq!(*after.lock().expect("not poisoned"), (0..12).collect::<Vec<_>>());
+            drop_and_join(producer, running);
+            assert_eq!(*after.locked(), (0..12).collect::<Vec<_>>());
             slow.calls()
         })
     };
@@ -195,15 +194,14 @@ fn a_slice_handler_releases_whole_slices() {
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         after.open();
-        producer.publish(|_| {}).map(drop).expect("open");
+        producer.publish_blank();
         slow.first_gate.reached();
-        (1..4).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(1..4);
         slow.first_gate.open();
         after.reached();
-        producer.publish(|_| {}).map(drop).expect("open");
+        producer.publish_blank();
         slow.middle_gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
         assert_eq!(slow.calls(), "0 1 4");
     });
 }
@@ -222,16 +220,15 @@ fn a_fused_stage_handles_released_events_at_once() {
             < work + follows >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
-        producer.publish(|_| {}).map(drop).expect("open");
+        producer.publish_blank();
         slow.first_gate.reached();
-        (1..8).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(1..8);
         slow.first_gate.open();
         slow.middle_gate.reached();
         assert_eq!(follower.calls(), "[1 0. [3 1 2 3.");
-        (8..12).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(8..12);
         slow.middle_gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
         assert_eq!(slow.calls(), BATCHES);
         assert_eq!(follower.calls(), "[1 0. [3 1 2 3. [4 4 5 6 7. [4 8 9 10 11.");
     });
@@ -255,16 +252,15 @@ fn a_fused_stage_releases_events_early() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let monitor = running.monitor();
         slow.first_gate.open();
-        producer.publish(|_| {}).map(drop).expect("open");
+        producer.publish_blank();
         first.reached();
-        (1..8).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(1..8);
         first.open();
         slow.middle_gate.reached();
         until("the later stage goes on", || monitor.stage("after").is_some_and(|after| after.cursor == 4));
-        (8..12).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(8..12);
         slow.middle_gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
         assert_eq!(slow.calls(), BATCHES);
     });
 }
@@ -288,7 +284,7 @@ fn shard_workers_release_events_early() {
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let monitor = running.monitor();
         let cursor = |name| monitor.stage(name).expect("there is one").cursor;
-        (0..8).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+        producer.publish_sequences(0..8);
         first.open();
         slow.middle_gate.reached();
         // The worker for odd events has handled them all. The worker for even events has released them up to
@@ -296,8 +292,7 @@ fn shard_workers_release_events_early() {
         until("the later stage goes on", || cursor("after") == 5);
         assert_eq!((cursor("worker"), cursor("after")), (5, 5));
         slow.middle_gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
         assert_eq!(cursor("after"), 8);
     });
 }
@@ -308,19 +303,19 @@ fn an_early_release_next_to_a_gap_shows_the_right_events() {
     within("gaps", || {
         let slow = ReleasingHandler::new(&[1, 4, 5], 5);
         let work = slow.clone();
-        let after = Arc::new(Mutex::new(Vec::new()));
+        let after = shared_list();
         let seen = Arc::clone(&after);
         let pipeline = disruptor! {
             event: i64;
             ring: 8;
             producers: multi;
             wait: Blocking;
-            after(sequence) = move |n| seen.lock().expect("not poisoned").push(n);
+            after(sequence) = move |n| seen.locked().push(n);
             < work -> after >
         };
         let (mut producer, running) = pipeline.spawn().expect("starts");
         let monitor = running.monitor();
-        producer.publish(|_| {}).map(drop).expect("open");
+        producer.publish_blank();
         slow.first_gate.reached();
         for n in 1..8 {
             let hole = [2, 3, 6].contains(&n);
@@ -329,17 +324,16 @@ fn an_early_release_next_to_a_gap_shows_the_right_events() {
                     resume_unwind(Box::new("a gap"))
                 }
             };
-            assert_eq!(catch_unwind(AssertUnwindSafe(|| producer.publish(write))).is_err(), hole);
+            assert_eq!(catch(|| producer.publish(write)).is_err(), hole);
         }
         slow.first_gate.open();
         slow.middle_gate.reached();
         until("the later stage goes on", || monitor.stage("after").is_some_and(|after| after.cursor == 5));
-        assert_eq!(*after.lock().expect("not poisoned"), [0, 1, 4]);
+        assert_eq!(*after.locked(), [0, 1, 4]);
         slow.middle_gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no failure");
+        drop_and_join(producer, running);
         assert_eq!(slow.calls(), "[1 0. [4 1 4 5 7.");
-        assert_eq!(*after.lock().expect("not poisoned"), [0, 1, 4, 5, 7]);
+        assert_eq!(*after.locked(), [0, 1, 4, 5, 7]);
     });
 }
 
@@ -350,23 +344,23 @@ macro_rules! six_events {
         within("six events", || {
             let slow = $slow;
             let work = slow.clone();
-            let after = Arc::new(Mutex::new(Vec::new()));
+            let after = shared_list();
             let seen = Arc::clone(&after);
             let pipeline = disruptor! {
                 event: i64;
                 ring: 8;
                 work { on_error: $($policy)* };
-                after(sequence) = move |n| seen.lock().expect("not poisoned").push(n);
+                after(sequence) = move |n| seen.locked().push(n);
                 < work -> after >
             };
             let (mut producer, running) = pipeline.spawn().expect("starts");
-            producer.publish(|_| {}).map(drop).expect("open");
+            producer.publish_blank();
             slow.first_gate.reached();
-            (1..6).for_each(|n| assert_eq!(producer.publish(|_| {}).expect("open"), n));
+            producer.publish_sequences(1..6);
             slow.first_gate.open();
             drop(producer);
             let failure = running.join().err().map(|failure| failure.to_string());
-            (slow.calls(), after.lock().expect("not poisoned").clone(), failure)
+            (slow.calls(), after.locked().clone(), failure)
         })
     };
 }

@@ -1,10 +1,10 @@
 //! Shards (`[work; 4]`): each event goes to exactly one worker, round-robin or by key.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::common::within;
+use crate::common::{Locked, drop_and_join, shared_counter, shared_list, within};
 use disruptor_pipeline::{Closed, Decision, Handler, HandlerResult, Sequence, disruptor};
 
 const EVENTS: i64 = 20_000;
@@ -130,7 +130,7 @@ fn assert_one_worker_per_key(workers: &[Seen], key: impl Fn(Sequence) -> String)
 #[test]
 fn later_stages_read_what_shard_workers_wrote() {
     within("writes", || {
-        let total = Arc::new(AtomicI64::new(0));
+        let total = shared_counter();
         let summed = Arc::clone(&total);
         let _ = run_orders! {
             event: Order;
@@ -172,7 +172,7 @@ fn the_number_of_shard_workers_can_be_a_constant() {
 #[test]
 fn a_stage_after_a_shard_waits_for_the_slowest_worker() {
     within("the slowest", || {
-        let handled = Arc::new(AtomicI64::new(0));
+        let handled = shared_counter();
         let (done, seen) = (Arc::clone(&handled), Arc::clone(&handled));
         let _ = run_orders! {
             event: Order;
@@ -197,13 +197,13 @@ fn a_stage_after_a_shard_waits_for_the_slowest_worker() {
 fn shards_omit_gaps_of_several_producers() {
     within("gaps", || {
         let work = Seen::default();
-        let mine = Arc::new(Mutex::new(Vec::new()));
+        let mine = shared_list();
         let kept = Arc::clone(&mine);
         let pipeline = disruptor! {
             event: Order;
             ring: 16;
             producers: multi;
-            work(sequence) = move |sequence: Sequence| kept.lock().expect("not poisoned").push(sequence);
+            work(sequence) = move |sequence: Sequence| kept.locked().push(sequence);
             < [work; 3] >
         };
         drop(work);
@@ -222,7 +222,7 @@ fn shards_omit_gaps_of_several_producers() {
                 }
             })
             .expect("no stage fails");
-        let mut handled = mine.lock().expect("not poisoned").clone();
+        let mut handled = mine.locked().clone();
         handled.sort_unstable();
         assert_eq!(handled, (0..300).filter(|number| number % 10 != 3).collect::<Vec<_>>());
     });
@@ -273,8 +273,7 @@ fn a_shard_worker_retries_and_skips_its_own_events() {
         for number in 0..200 {
             producer.publish(|order| fill(order, number)).expect("open");
         }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         assert_eq!(tries.load(Ordering::Relaxed), 3);
         let work = monitor.stage("work").expect("a stage");
         assert_eq!((work.cursor, work.skipped, work.ended), (200, 1, true));
@@ -284,11 +283,11 @@ fn a_shard_worker_retries_and_skips_its_own_events() {
 #[test]
 fn shard_workers_have_numbered_threads_and_appear_in_the_topology() {
     within("names", || {
-        let names = Arc::new(Mutex::new(Vec::new()));
+        let names = shared_list();
         let (seen, also) = (Arc::clone(&names), Arc::clone(&names));
         let name = |names: &Mutex<Vec<String>>| {
             let name = std::thread::current().name().expect("a name").to_owned();
-            names.lock().expect("not poisoned").push(name);
+            names.locked().push(name);
         };
         let pipeline = disruptor! {
             event: u64;
@@ -298,7 +297,7 @@ fn shard_workers_have_numbered_threads_and_appear_in_the_topology() {
         };
         assert!(pipeline.topology().to_text().contains("producer -> [plain; 2] -> [named; 2]"));
         pipeline.run(|_| ()).expect("no stage fails");
-        let mut names = names.lock().expect("not poisoned").clone();
+        let mut names = names.locked().clone();
         names.sort_unstable();
         assert_eq!(names, ["hands[0]", "hands[1]", "plain[0]", "plain[1]"]);
     });

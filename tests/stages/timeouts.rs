@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use crate::common::within;
+use crate::common::{Publishing, within};
 use disruptor_pipeline::wait::{Idle, TimeoutBlocking, Wait};
 use disruptor_pipeline::{Filter, Handler, HandlerResult, Sequence, disruptor};
 
@@ -68,9 +68,9 @@ macro_rules! times_out {
                     $($declaration)*
                 };
                 let feed = pipeline.run(|producer| {
-                    producer.publish(|number| *number = 0).expect("open");
+                    producer.publish_value(0);
                     while timeouts.load(Relaxed) < 2 {
-                        producer.publish(|number| *number = OTHER).expect("open");
+                        producer.publish_value(OTHER);
                     }
                 });
                 feed.expect("no stage fails");

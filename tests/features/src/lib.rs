@@ -11,6 +11,7 @@ mod configuration {}
 mod observing {}
 
 #[cfg(test)]
+#[macro_use]
 #[path = "../../common/mod.rs"]
 mod common;
 

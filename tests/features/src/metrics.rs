@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Publishing, drop_and_join, until, within};
 use disruptor_pipeline::{Metrics, Monitor, disruptor};
 use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
@@ -65,10 +65,9 @@ macro_rules! ran {
         .expect("it starts");
         let (mut producer, monitor) = (producer, running.monitor());
         for _ in 0..$events {
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
         }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         monitor
     }};
 }
@@ -157,7 +156,7 @@ fn a_scrape_returns_current_values() {
         let (mut producer, running) = pipeline.spawn().expect("it starts");
         metrics.watch(running.monitor());
         for published in 1..=3 {
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
             let scrape = Scrape::of(&registry);
             assert_eq!(scrape.value("disruptor_published_total{pipeline=\"live\"}"), f64::from(published));
             assert_eq!(
@@ -168,8 +167,7 @@ fn a_scrape_returns_current_values() {
             assert_eq!(scrape.value("disruptor_running{pipeline=\"live\"}"), 1.0);
         }
         gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         let scrape = Scrape::of(&registry);
         assert_eq!(scrape.value("disruptor_stage_backlog{pipeline=\"live\",stage=\"work\"}"), 0.0);
     });
@@ -212,8 +210,7 @@ fn metrics_do_not_keep_events_of_an_ended_pipeline_alive() {
         .expect("it starts");
         let metrics = Metrics::from(running.monitor());
         assert_eq!(std::sync::Arc::strong_count(&held), 5);
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
         until("the events are dropped", || std::sync::Arc::strong_count(&held) == 1);
         assert!(metrics.forget("ring"));
     });

@@ -2,7 +2,7 @@
 
 use disruptor_pipeline::{Monitor, disruptor};
 
-use crate::common::{until, within};
+use crate::common::{join_failed, until, within};
 
 /// Returns the monitor of a pipeline that received five events, and whose last stage failed on the fourth
 /// event.
@@ -20,7 +20,7 @@ fn failed_pipeline() -> Monitor {
     let monitor = running.monitor();
     producer.publish_each(5, |_, _| {}).expect("open");
     until("the first stage handles all", || monitor.stage("first").expect("a stage").cursor == 5);
-    running.join().map(drop).expect_err("a failure");
+    join_failed(running);
     monitor
 }
 

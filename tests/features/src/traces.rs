@@ -3,7 +3,7 @@
 use std::fmt::{Debug, Write};
 use std::sync::{Mutex, Once};
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Locked, Publishing, drop_and_join, join_failed, until, within};
 use disruptor_pipeline::{Overflow, disruptor};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
@@ -69,7 +69,7 @@ impl Subscriber for Recorder {
             .find_map(|(known, name)| (*known == level).then_some(*name));
         assert!(!line.fields.contains("pipeline=panics"), "on purpose");
         let line = format!("{}: {}{}", level.expect("one of these"), line.message, line.fields);
-        RECORDED.lock().expect("not poisoned").push(line);
+        RECORDED.locked().push(line);
     }
 
     fn enter(&self, _: &Id) {}
@@ -90,7 +90,7 @@ fn until_recorded(pipeline: &str, events: usize) {
 
 /// Returns the trace events of this pipeline.
 fn recorded(pipeline: &str) -> Vec<String> {
-    let recorded = RECORDED.lock().expect("not poisoned");
+    let recorded = RECORDED.locked();
     let name = format!(" pipeline={pipeline}");
     let own = |line: &&String| line.contains(&format!("{name} ")) || line.ends_with(&name);
     recorded.iter().filter(own).map(|line| line.replace(&name, "")).collect()
@@ -111,11 +111,8 @@ fn a_pipeline_without_errors_emits_two_events() {
         let (mut producer, running) = pipeline.spawn().expect("it starts");
         until_recorded("traced-plain", 1);
         assert_eq!(recorded("traced-plain"), ["info: pipeline started threads=2 ring=8"]);
-        for _ in 0..10_000 {
-            producer.publish(|_| {}).expect("open");
-        }
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        producer.publish_blanks(10_000);
+        drop_and_join(producer, running);
         let told = ["info: pipeline started threads=2 ring=8", "info: pipeline ended"];
         assert_eq!(recorded("traced-plain"), told, "said before the join returned");
     });
@@ -169,7 +166,7 @@ fn failures_drains_and_halts_are_traced() {
                 < work >
             };
             let (mut producer, running) = pipeline.spawn().expect("it starts");
-            producer.publish(|_| {}).expect("open");
+            producer.publish_blank();
             gate.reached();
             let monitor = running.monitor();
             if how != 1 {
@@ -181,8 +178,7 @@ fn failures_drains_and_halts_are_traced() {
                 monitor.drain();
             }
             gate.open();
-            drop(producer);
-            running.join().map(drop).expect("no stage fails");
+            drop_and_join(producer, running);
             drop(monitor);
             let recorded = recorded("traced-ends").split_off(before);
             assert_eq!(recorded[1..recorded.len() - 1], told, "{name}");
@@ -196,7 +192,7 @@ fn failures_drains_and_halts_are_traced() {
         };
         let (mut producer, running) = pipeline.spawn().expect("it starts");
         while producer.publish(|_| {}).is_ok() {}
-        running.join().map(drop).expect_err("a failure");
+        join_failed(running);
         let failed =
             "error: stage failed stage=work sequence=1 thread=traced-failure/work panic=false cause=limit";
         assert!(recorded("traced-failure").contains(&failed.to_owned()), "{:?}", recorded("traced-failure"));
@@ -215,8 +211,7 @@ fn warnings_of_the_plan_are_traced() {
         until_recorded("traced-warning", 2);
         let told = format!("warn: a setting was not applied warning={}", plan.warnings[0]);
         assert!(recorded("traced-warning").contains(&told), "{:?}", recorded("traced-warning"));
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -242,8 +237,7 @@ fn dropped_events_are_traced_each_time_their_number_doubles() {
         until_recorded("traced-drops", 1 + told.len());
         assert_eq!(recorded("traced-drops")[1..], told);
         gate.open();
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -263,12 +257,10 @@ fn a_subscriber_that_panics_does_not_end_the_pipeline() {
         };
         let (mut producer, running) = pipeline.spawn().expect("it starts");
         let monitor = running.monitor();
-        for _ in 0..100 {
-            producer.publish(|_| {}).expect("open");
-        }
+        producer.publish_blanks(100);
         until("the last fails", || monitor.failure().is_some());
         drop(producer);
-        let failure = running.join().map(drop).expect_err("a failure");
+        let failure = join_failed(running);
         assert_eq!((failure.stage(), failure.sequence()), ("last", 99));
         assert_eq!(monitor.stage("work").expect("a stage").skipped, 50);
     });

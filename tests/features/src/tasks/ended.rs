@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker};
 use disruptor_pipeline::disruptor;
 
 use super::{WakeCounter, executor};
-use crate::common::within;
+use crate::common::{join_stages, within};
 
 #[test]
 fn a_task_that_awaits_the_end_wakes_after_the_events_are_dropped() {
@@ -49,6 +49,6 @@ fn awaiting_the_end_waits_for_pollers_and_keeps_no_waker() {
         drop(pollers);
         assert_eq!(ended.as_mut().poll(&mut context), Poll::Ready(()));
         assert_eq!(woken.0.load(std::sync::atomic::Ordering::SeqCst), 1);
-        running.join().map(drop).expect("nothing fails");
+        join_stages(running);
     });
 }

@@ -13,9 +13,9 @@ use std::sync::mpsc::{Sender, channel};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use crate::common::{Gate, until, within};
+use crate::common::{Gate, Publishing, drop_and_join, join_stages, start_built, until, within};
 use disruptor_pipeline::wait::{Blocks, Idle, Wait};
-use disruptor_pipeline::{BatchError, Closed, TryPublishError, disruptor};
+use disruptor_pipeline::{Batch, BatchError, Closed, TryPublishError, disruptor};
 use tokio::runtime::{Builder, Runtime};
 
 /// An executor with this many threads. With 1, all tasks share a thread.
@@ -43,14 +43,6 @@ macro_rules! held {
         .spawn()
         .expect("starts")
     }};
-}
-
-/// Runs a scenario with a single producer and with several.
-macro_rules! with_each_producer_kind {
-    ($scenario:ident) => {
-        within(concat!(stringify!($scenario), ", single"), || $scenario!(single));
-        within(concat!(stringify!($scenario), ", multi"), || $scenario!(multi));
-    };
 }
 
 /// Counts wake-ups.
@@ -82,7 +74,7 @@ macro_rules! sleeps {
                     let told = ready.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                     assert!(matches!(told, Poll::Ready(Ok(sequence)) if sequence == n));
                 }
-                let write = |batch: disruptor_pipeline::Batch<'_, i64>| {
+                let write = |batch: Batch<'_, i64>| {
                     batch.zip(2..).for_each(|(event, n)| *event = n);
                 };
                 assert_eq!(producer.publish_batch_async(2, write).await.expect("open"), 2..4);
@@ -98,7 +90,7 @@ macro_rules! sleeps {
                     assert_eq!(producer.publish_async(|event| *event = n).await.expect("open"), n);
                 }
                 for n in (50..98).step_by(4) {
-                    let write = |batch: disruptor_pipeline::Batch<'_, i64>| {
+                    let write = |batch: Batch<'_, i64>| {
                         batch.zip(n..).for_each(|(event, n)| *event = n);
                     };
                     assert_eq!(producer.publish_batch_async(4, write).await.expect("open"), n..n + 4);
@@ -108,8 +100,7 @@ macro_rules! sleeps {
                 assert!(matches!(told, Err(BatchError::TooLarge(_))));
                 opens.join().expect("no panic");
             });
-            drop(producer);
-            running.join().map(drop).expect("no stage fails");
+            drop_and_join(producer, running);
         }
     }};
 }
@@ -125,7 +116,7 @@ macro_rules! cancelled {
         let (mut producer, running) = held!($producers, disruptor_pipeline::wait::Blocking::default(), gate);
         let woken = Arc::new(WakeCounter::default());
         let waker = Waker::from(Arc::clone(&woken));
-        (0..4).for_each(|n| assert_eq!(producer.publish(|event| *event = n).expect("open"), n));
+        (0..4).for_each(|n| assert_eq!(producer.publish_value(n), n));
         for _ in 0..3 {
             let mut cancelled = pin!(producer.publish_async(|_| panic!("written")));
             for _ in 0..3 {
@@ -139,11 +130,10 @@ macro_rules! cancelled {
         // The dropped future must not leave its waker registered, or use up a sequence.
         assert_eq!(Arc::strong_count(&woken), 2);
         gate.open();
-        assert_eq!(producer.publish(|event| *event = 4).expect("open"), 4);
+        assert_eq!(producer.publish_value(4), 4);
         until("all are handled", || producer.backlog() == 0);
         assert_eq!(woken.count(), 0, "a dropped future is not woken");
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -156,7 +146,7 @@ macro_rules! by_another {
     ($producers:ident) => {{
         let gate = Gate::default();
         let (mut producer, running) = held!($producers, disruptor_pipeline::wait::Blocking::default(), gate);
-        (0..4).for_each(|n| assert_eq!(producer.publish(|event| *event = n).expect("open"), n));
+        (0..4).for_each(|n| assert_eq!(producer.publish_value(n), n));
         let wakers = [0; 3].map(|_| Arc::new(WakeCounter::default()));
         {
             let mut waits = pin!(producer.publish_async(|event| *event = 4));
@@ -171,8 +161,7 @@ macro_rules! by_another {
         }
         assert_eq!((wakers[0].count(), wakers[1].count()), (0, 0), "the last waker counts");
         assert!(wakers.iter().all(|woken| Arc::strong_count(woken) == 1));
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     }};
 }
 
@@ -260,7 +249,7 @@ macro_rules! many {
                                         producer.publish_async(|event| *event = value).await.expect("open");
                                     }
                                 } else if n % 5 == 0 {
-                                    let write = |mut batch: disruptor_pipeline::Batch<'_, u64>| {
+                                    let write = |mut batch: Batch<'_, u64>| {
                                         *batch.next().expect("two") = value;
                                         *batch.next().expect("two") = 0;
                                     };
@@ -278,7 +267,7 @@ macro_rules! many {
                 }
             });
             let monitor = running.monitor();
-            running.join().map(drop).expect("no stage fails");
+            join_stages(running);
             let published = monitor.published() as u64;
             let values: u64 = (0..TASKS * EACH).sum();
             // The stage has added 1 to each event.
@@ -362,8 +351,7 @@ fn publish_futures_are_send() {
                 .expect("open");
         });
         assert!(!matches!(producer.try_publish(|event| *event = 2), Err(TryPublishError::Closed(_))));
-        drop(producer);
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join(producer, running);
     });
 }
 
@@ -384,8 +372,8 @@ fn built_producers_publish_from_tasks() {
             handled.fetch_add(1, Ordering::Relaxed);
             if *event == 300 { Err("three hundred") } else { Ok(()) }
         })]);
-        let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
-        (0..3).for_each(|value| assert_eq!(producer.publish(|event| *event = value).expect("open"), value));
+        let (mut producer, running) = start_built(builder);
+        (0..3).for_each(|value| assert_eq!(producer.publish_value(value), value));
         let mut producer = producer.for_tasks().expect("it sends wake-ups");
         assert_eq!(producer.free_slots(), 1);
         let fed = std::thread::spawn(move || {
@@ -421,7 +409,7 @@ fn built_producers_publish_from_tasks() {
         builder.wake_ups().handle_events_with([Stage::new("work", move |_: &i64, _: i64, _: bool| {
             handled.fetch_add(1, Ordering::Relaxed);
         })]);
-        let (producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
+        let (producer, running) = start_built(builder);
         let producer = producer.for_tasks().expect("it sends wake-ups");
         let executor = executor(2);
         let tasks: Vec<_> = (0..3)
@@ -438,7 +426,7 @@ fn built_producers_publish_from_tasks() {
         for task in tasks {
             executor.block_on(task).expect("no panic");
         }
-        running.join().expect("nothing failed");
+        join_stages(running);
         assert_eq!(seen.load(Ordering::Relaxed), 1_500);
     });
 
@@ -446,14 +434,13 @@ fn built_producers_publish_from_tasks() {
     // fix.
     let mut builder = disruptor_pipeline::Builder::single(4, i64::default);
     builder.handle_events_with([Stage::new("work", |_: &i64, _: i64, _: bool| {})]);
-    let (mut producer, running) = builder.build().expect("a valid pipeline").spawn().expect("it starts");
-    producer.publish(|_| {}).expect("open");
+    let (mut producer, running) = start_built(builder);
+    producer.publish_blank();
     let error = producer.for_tasks().expect_err("no thread would wake it");
     assert!(error.to_string().contains("call `wake_ups` on the builder"), "{error}");
     let mut producer = error.producer;
-    assert_eq!(producer.publish(|_| {}).expect("open"), 1);
-    drop(producer);
-    running.join().expect("nothing failed");
+    assert_eq!(producer.publish_blank(), 1);
+    drop_and_join(producer, running);
 }
 
 /// Tells when a producer begins to wait, and holds it until the message is dropped.
@@ -491,16 +478,14 @@ fn a_waiting_future_gets_its_turn_among_blocking_producers() {
         };
         let (mut patient, running) = pipeline.spawn().expect("starts");
         let (mut first, monitor) = (patient.clone(), running.monitor());
-        (0..4).for_each(|_| first.publish(|_| {}).map(drop).expect("open"));
+        first.publish_blanks(4);
         let mut context = Context::from_waker(Waker::noop());
         {
             let mut future = pin!(patient.publish_async(|_| {}));
             assert!(future.as_mut().poll(&mut context).is_pending());
             // A new producer knows of the future at once. An older one would claim ahead one more time.
             let mut greedy = first.clone();
-            std::thread::spawn(move || {
-                (0..100).for_each(|_| greedy.publish(|_| {}).map(drop).expect("open"))
-            });
+            std::thread::spawn(move || greedy.publish_blanks(100));
             let hold = waiting.recv().expect("the other waits");
             assert_eq!(monitor.published(), 4, "it doesn't claim ahead");
             (0..2).for_each(|_| step.send(()).expect("the stage runs"));
@@ -511,7 +496,6 @@ fn a_waiting_future_gets_its_turn_among_blocking_producers() {
             assert_eq!(monitor.published(), 5);
             assert!(matches!(future.poll(&mut context), Poll::Ready(Ok(5))));
         }
-        drop((waiting, step, patient, first));
-        running.join().map(drop).expect("no stage fails");
+        drop_and_join((waiting, step, patient, first), running);
     });
 }

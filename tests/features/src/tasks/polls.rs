@@ -8,7 +8,7 @@ use std::time::Duration;
 use disruptor_pipeline::disruptor;
 
 use super::{WakeCounter, executor};
-use crate::common::{until, within};
+use crate::common::{Publishing, join_stages, nothing, start_polled, until, within};
 
 #[test]
 fn a_task_can_await_a_built_poller() {
@@ -20,24 +20,23 @@ fn a_task_can_await_a_built_poller() {
         builder
             .handle_events_with([Stage::new("before", |_: &i64, _: i64, _: bool| {})])
             .then([Stage::poller("poller", OnDrop::End).wait(Blocking::default())]);
-        let (mut producer, running, mut pollers) =
-            builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
+        let (mut producer, running, mut pollers) = start_polled(builder);
         let mut poller = pollers.take("poller").expect("it is there");
 
         // A future that is dropped while it waits must not keep its waker.
         let woken = Arc::new(WakeCounter::default());
         let waker = Waker::from(Arc::clone(&woken));
         {
-            let mut polling = pin!(poller.poll_async(|_, _, _| ()));
+            let mut polling = pin!(poller.poll_async(nothing));
             assert!(polling.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
         }
-        producer.publish(|event| *event = 0).expect("there is room");
+        producer.publish_value(0);
         until("it has arrived", || running.monitor().stage("before").is_some_and(|stage| stage.cursor == 1));
         assert_eq!(Arc::strong_count(&woken), 2, "the waker is held by this test alone");
 
         let feeder = std::thread::spawn(move || {
             for value in 1..500 {
-                producer.publish(|event| *event = value).expect("nothing fails");
+                producer.publish_value(value);
                 if value % 50 == 0 {
                     std::thread::sleep(Duration::from_millis(1));
                 }
@@ -57,15 +56,14 @@ fn a_task_can_await_a_built_poller() {
         });
         assert_eq!(seen, (0..500).collect::<Vec<_>>());
         feeder.join().expect("nothing fails");
-        running.join().expect("nothing failed");
+        join_stages(running);
     });
 
     let mut builder = disruptor_pipeline::Builder::single(8, i64::default);
     builder.handle_events_with([Stage::poller("poller", OnDrop::End)]);
-    let (_producer, _running, mut pollers) =
-        builder.build().expect("a valid pipeline").spawn_with_pollers().expect("it starts");
+    let (_producer, _running, mut pollers) = start_polled(builder);
     let mut poller = pollers.take("poller").expect("it is there");
-    let error = executor(1).block_on(poller.poll_async(|_, _, _| ())).expect_err("no thread would wake it");
+    let error = executor(1).block_on(poller.poll_async(nothing)).expect_err("no thread would wake it");
     assert!(matches!(error, PollError::NoWakeUps { poller: "poller" }), "{error}");
 }
 
@@ -91,7 +89,7 @@ fn a_task_can_await_a_declared_poller() {
                 let woken = Arc::new(WakeCounter::default());
                 let waker = Waker::from(Arc::clone(&woken));
                 {
-                    let mut polling = pin!(audit.poll_async(|_, _, _| ()));
+                    let mut polling = pin!(audit.poll_async(nothing));
                     assert!(polling.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
                 }
                 assert_eq!(Arc::strong_count(&woken), 2, "the waker is held by this test alone");
@@ -109,17 +107,17 @@ fn a_task_can_await_a_declared_poller() {
                 });
                 // The task is first woken by the poller's release, and later by the upstream stage.
                 std::thread::sleep(Duration::from_millis(10));
-                producer.publish(|event| *event = 0).expect("open");
+                producer.publish_value(0);
                 drop(gone);
                 for value in 1..300 {
-                    producer.publish(|event| *event = value).expect("open");
+                    producer.publish_value(value);
                     if value % 50 == 0 {
                         std::thread::sleep(Duration::from_millis(1));
                     }
                 }
                 drop(producer);
                 assert_eq!(polls.join().expect("no panic"), (0..300).collect::<Vec<_>>());
-                running.join().map(drop).expect("nothing failed");
+                join_stages(running);
             })
         };
     }
@@ -128,6 +126,6 @@ fn a_task_can_await_a_declared_poller() {
 
     let pipeline = disruptor! { event: i64; audit { poll: end, wait: Yielding }; < audit > };
     let (_producer, _running, mut pollers) = pipeline.spawn_with_pollers().expect("it starts");
-    let polled = executor(1).block_on(pollers.audit.poll_async(|_, _, _| ()));
+    let polled = executor(1).block_on(pollers.audit.poll_async(nothing));
     assert!(matches!(polled, Err(PollError::NoWakeUps { poller: "audit" })), "{polled:?}");
 }

@@ -7,7 +7,7 @@ use disruptor_ipc::{Options, Processes};
 use disruptor_pipeline::disruptor;
 
 use super::executor;
-use crate::common::within;
+use crate::common::{join_stages, within};
 
 disruptor! {
     struct Pair;
@@ -46,7 +46,7 @@ fn tasks_wait_for_another_process_and_are_woken_by_it() {
             seen
         });
         assert_eq!(seen, (0..2_000).collect::<Vec<_>>());
-        running.join().expect("no stage fails");
+        join_stages(running);
         other.join().expect("no stage fails");
     });
 }
