@@ -4,22 +4,19 @@
 mod common;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use common::{FailsOnce, append, copy, event, events, read, restore, segments, small};
+use common::{
+    Appending, FailsOnce, Opening, append, copy, event, events, read_whole, restore, scratch_on_disk,
+    segments, small,
+};
 use disruptor_journal::{Check, Error, Journal, Options, Reader, Retention, Sequence, faults, tools};
 use disruptor_pipeline::{All, Handler, disruptor};
-use tempfile::TempDir;
+use testkit::{read_file, write_file};
 
 const EIO: i32 = 5;
-
-/// A directory on a disk, where direct I/O needs aligned memory and offsets.
-fn scratch_on_disk() -> TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
-}
 
 /// Writes a piece as soon as a block is full.
 fn options_with_pieces() -> Options {
@@ -33,16 +30,16 @@ fn events_survive_segment_changes_and_reopening() {
         let mut written = 0;
         for opening in 1..=3 {
             let options = small().frame_size(frame_size).piece_size(piece);
-            let mut journal = options.open(scratch.path()).expect("opened");
+            let mut journal = options.opened(&scratch);
             assert_eq!((journal.next_sequence(), journal.torn()), (written, None));
             for batch in [1, 100, 3000, 20, opening * 500] {
-                append(&mut journal, written..written + batch).expect("appended");
+                journal.append_events(written..written + batch);
                 written += batch;
                 assert_eq!(journal.durable(), written);
             }
             journal.close().expect("closed");
-            assert_eq!(read(scratch.path()).expect("whole"), events(0..written), "{frame_size} {piece}");
-            let reader = Reader::open_checked(scratch.path(), Check::Tail).expect("whole");
+            assert_eq!(read_whole(&scratch), events(0..written), "{frame_size} {piece}");
+            let reader = Reader::open_checked(&scratch, Check::Tail).expect("whole");
             assert_eq!((reader.next_sequence(), reader.torn()), (written, None));
         }
     }
@@ -52,24 +49,23 @@ fn events_survive_segment_changes_and_reopening() {
 #[test]
 fn segments_are_reused_only_after_their_batch_has_ended() {
     let scratch = scratch_on_disk();
-    let mut journal =
-        options_with_pieces().retention(Retention::Size(0)).open(scratch.path()).expect("opened");
+    let mut journal = options_with_pieces().retention(Retention::Size(0)).opened(&scratch);
     let (mut written, mut is_reused) = (0, false);
     for round in 0..60 {
         let batch = if round % 5 == 4 { 2000 } else { 150 };
-        append(&mut journal, written..written + batch).expect("appended");
+        journal.append_events(written..written + batch);
         written += batch;
         // Check in every round, because timing decides which segments get a recycled file. Ignore errors from
         // `list`, because retention may remove a segment while it is being listed.
         is_reused = is_reused
-            || tools::list(scratch.path(), |_| {}).is_ok_and(|it| it.segments.iter().any(|it| it.recycled));
+            || tools::list(&scratch, |_| {}).is_ok_and(|it| it.segments.iter().any(|it| it.recycled));
     }
     drop(journal);
-    let contents = tools::list(scratch.path(), |_| {}).expect("listed");
+    let contents = tools::list(&scratch, |_| {}).expect("listed");
     assert!(is_reused, "no segment was reused: {contents:?}");
-    let first = Reader::open(scratch.path()).expect("whole").first_sequence();
+    let first = Reader::open(&scratch).expect("whole").first_sequence();
     assert!(first > 0);
-    assert_eq!(read(scratch.path()).expect("whole"), events(first..written));
+    assert_eq!(read_whole(&scratch), events(first..written));
 }
 
 /// The first segment of an unfinished batch also holds durable events. Retention must keep that segment until
@@ -77,18 +73,17 @@ fn segments_are_reused_only_after_their_batch_has_ended() {
 #[test]
 fn retention_keeps_the_segments_of_a_batch_that_is_not_durable() {
     let scratch = scratch_on_disk();
-    let mut journal =
-        options_with_pieces().retention(Retention::Size(0)).open(scratch.path()).expect("opened");
-    append(&mut journal, 0..50).expect("appended");
-    faults::fail(scratch.path(), "frame.sync.before", 0, EIO);
+    let mut journal = options_with_pieces().retention(Retention::Size(0)).opened(&scratch);
+    journal.append_events(0..50);
+    faults::fail(&scratch, "frame.sync.before", 0, EIO);
     append(&mut journal, 50..2500).expect_err("it cannot be synced");
-    faults::mend(scratch.path());
+    faults::mend(&scratch);
     // Dropping the journal waits for its background thread to finish.
     drop(journal);
-    assert!(segments(scratch.path()).len() > 5);
-    let reader = Reader::open(scratch.path()).expect("whole");
+    assert!(segments(&scratch).len() > 5);
+    let reader = Reader::open(&scratch).expect("whole");
     assert_eq!(reader.first_sequence(), 0);
-    assert!(read(scratch.path()).expect("whole").starts_with(&events(0..50)));
+    assert!(read_whole(&scratch).starts_with(&events(0..50)));
 }
 
 #[test]
@@ -97,16 +92,16 @@ fn a_batch_without_its_end_is_not_stored() {
         let scratch = scratch_on_disk();
         let mut written = 0;
         for _ in 0..3 {
-            let mut journal = options_with_pieces().open(scratch.path()).expect("opened");
+            let mut journal = options_with_pieces().opened(&scratch);
             assert_eq!((journal.next_sequence(), journal.torn()), (written, None), "{size}");
-            append(&mut journal, written..written + 77).expect("appended");
+            journal.append_events(written..written + 77);
             written += 77;
             for sequence in written..written + size {
                 journal.append(&event(sequence), false).expect("appended");
             }
             assert_eq!((journal.durable(), journal.next_sequence()), (written, written + size));
             drop(journal);
-            assert_eq!(read(scratch.path()).expect("whole"), events(0..written), "{size}");
+            assert_eq!(read_whole(&scratch), events(0..written), "{size}");
         }
     }
 }
@@ -115,8 +110,8 @@ fn a_batch_without_its_end_is_not_stored() {
 fn an_error_in_a_batch_removes_its_written_events() {
     for size in [150, 400, 2500] {
         let scratch = scratch_on_disk();
-        let mut journal = options_with_pieces().open(scratch.path()).expect("opened");
-        append(&mut journal, 0..50).expect("appended");
+        let mut journal = options_with_pieces().opened(&scratch);
+        journal.append_events(0..50);
         for sequence in 50..50 + size {
             journal.append(&event(sequence), false).expect("appended");
         }
@@ -125,8 +120,8 @@ fn an_error_in_a_batch_removes_its_written_events() {
         assert_eq!(journal.durable(), 50);
         assert!(matches!(journal.append(b"more", true), Err(Error::Failed(_))));
         drop(journal);
-        assert_eq!(read(scratch.path()).expect("whole"), events(0..50), "{size}");
-        assert_eq!(options_with_pieces().open(scratch.path()).expect("opened").next_sequence(), 50);
+        assert_eq!(read_whole(&scratch), events(0..50), "{size}");
+        assert_eq!(options_with_pieces().opened(&scratch).next_sequence(), 50);
     }
 }
 
@@ -135,8 +130,8 @@ fn an_error_in_a_batch_removes_its_written_events() {
 fn a_second_pipeline_can_use_the_journal_after_an_incomplete_batch() {
     for size in [10, 150, 2500] {
         let scratch = scratch_on_disk();
-        let mut journal = options_with_pieces().open(scratch.path()).expect("opened");
-        append(&mut journal, 0..50).expect("appended");
+        let mut journal = options_with_pieces().opened(&scratch);
+        journal.append_events(0..50);
         Handler::<Vec<u8>>::on_start(&mut journal);
         Handler::<Vec<u8>>::on_batch_start(&mut journal, 1, 1);
         for sequence in 50..50 + size {
@@ -149,14 +144,14 @@ fn a_second_pipeline_can_use_the_journal_after_an_incomplete_batch() {
             journal.on_event(&event(sequence), sequence - 50, is_last).expect("appended");
         }
         let image = common::scratch();
-        copy(scratch.path(), image.path());
+        copy(&scratch, &image);
         assert_eq!(journal.durable(), 52, "{size}");
-        assert!(read(image.path()).expect("whole") == events(0..52), "{size}");
-        let reader = Reader::open(image.path()).expect("whole");
+        assert!(read_whole(&image) == events(0..52), "{size}");
+        let reader = Reader::open(&image).expect("whole");
         assert_eq!(reader.torn(), None, "{size}");
-        append(&mut journal, 52..3000).expect("appended");
+        journal.append_events(52..3000);
         journal.close().expect("closed");
-        assert!(read(scratch.path()).expect("whole") == events(0..3000), "{size}");
+        assert!(read_whole(&scratch) == events(0..3000), "{size}");
     }
 }
 
@@ -170,7 +165,7 @@ fn a_retried_batch_is_written_once() {
         // Alternate between single-frame pieces and multi-frame pieces, which may only partly fit into the
         // segment.
         let piece = [1, 3000][number % 2];
-        let journal = small().frame_size(200).piece_size(piece).open(scratch.path()).expect("opened");
+        let journal = small().frame_size(200).piece_size(piece).opened(&scratch);
         let handlers = All((journal, FailsOnce(Some(flaky))));
         let pipeline = disruptor! {
             event: u64;
@@ -193,7 +188,7 @@ fn a_retried_batch_is_written_once() {
         assert_eq!(journal.durable(), 2 * BATCH as Sequence);
         drop(journal);
         let expected: Vec<_> = (0..2 * BATCH).map(|value| value.to_le_bytes().to_vec()).collect();
-        assert_eq!(read(scratch.path()).expect("whole"), expected, "failed at {flaky}");
+        assert_eq!(read_whole(&scratch), expected, "failed at {flaky}");
     }
 }
 
@@ -201,7 +196,7 @@ fn a_retried_batch_is_written_once() {
 #[test]
 fn a_retried_batch_can_be_shorter() {
     let scratch = scratch_on_disk();
-    let mut journal = options_with_pieces().open(scratch.path()).expect("opened");
+    let mut journal = options_with_pieces().opened(&scratch);
     Handler::<Vec<u8>>::on_start(&mut journal);
     Handler::<Vec<u8>>::on_batch_start(&mut journal, 1, 1);
     for sequence in 0..400 {
@@ -215,14 +210,14 @@ fn a_retried_batch_can_be_shorter() {
         assert!(journal.durable() >= end, "{} of {end}", journal.durable());
     }
     drop(journal);
-    assert!(read(scratch.path()).expect("whole") == events(0..700));
+    assert!(read_whole(&scratch) == events(0..700));
 }
 
 /// Here, the journal has already written the events of the unfinished batch to the file, and must erase them.
 #[test]
 fn a_batch_whose_end_was_missed_is_an_error_and_not_stored() {
     let scratch = scratch_on_disk();
-    let mut journal = small().frame_size(1).piece_size(1).open(scratch.path()).expect("opened");
+    let mut journal = small().frame_size(1).piece_size(1).opened(&scratch);
     Handler::<Vec<u8>>::on_start(&mut journal);
     Handler::<Vec<u8>>::on_batch_start(&mut journal, 1, 1);
     for sequence in 0..90 {
@@ -233,13 +228,13 @@ fn a_batch_whose_end_was_missed_is_an_error_and_not_stored() {
     assert!(missed.to_string().contains("missed the end of the batch"), "{missed}");
     assert_eq!(journal.durable(), 0);
     drop(journal);
-    assert_eq!(read(scratch.path()).expect("whole").len(), 0);
+    assert_eq!(read_whole(&scratch).len(), 0);
 }
 
 /// Returns the journal's segments by name.
 fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let files = segments(directory).into_iter();
-    files.map(|path| (path.file_name().expect("a name").into(), fs::read(&path).expect("there"))).collect()
+    files.map(|path| (path.file_name().expect("a name").into(), read_file(&path))).collect()
 }
 
 /// The pieces of a batch span two segments and can reach the disk in any order. After a crash, any subset of
@@ -248,15 +243,15 @@ fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 fn a_journal_opens_with_any_subset_of_unsynced_pages_of_two_segments() {
     const PAGE: usize = 4096;
     let scratch = scratch_on_disk();
-    let mut journal = options_with_pieces().open(scratch.path()).expect("opened");
-    append(&mut journal, 0..60).expect("appended");
-    testkit::until("the next segment is made", || segments(scratch.path()).len() >= 2);
-    let before = files(scratch.path());
-    let progress = fs::read(scratch.path().join("progress")).expect("there");
-    append(&mut journal, 60..400).expect("appended");
-    let after = files(scratch.path());
+    let mut journal = options_with_pieces().opened(&scratch);
+    journal.append_events(0..60);
+    testkit::until("the next segment is made", || segments(&scratch).len() >= 2);
+    let before = files(&scratch);
+    let progress = read_file(scratch.join("progress"));
+    journal.append_events(60..400);
+    let after = files(&scratch);
     let pristine = common::scratch();
-    copy(scratch.path(), pristine.path());
+    copy(&scratch, &pristine);
     drop(journal);
     let work = common::scratch();
     let pages: Vec<(usize, usize)> = (0..2)
@@ -267,7 +262,7 @@ fn a_journal_opens_with_any_subset_of_unsynced_pages_of_two_segments() {
     let mut outcomes = BTreeSet::new();
     for subset in 0..1_u32 << pages.len() {
         for check in [Check::All, Check::Tail] {
-            restore(pristine.path(), work.path());
+            restore(&pristine, work.path());
             let mut image = before.clone();
             for (number, (file, at)) in pages.iter().enumerate() {
                 if subset & 1 << number != 0 {
@@ -275,16 +270,16 @@ fn a_journal_opens_with_any_subset_of_unsynced_pages_of_two_segments() {
                 }
             }
             for (name, bytes) in &image[..2] {
-                fs::write(work.path().join(name), bytes).expect("written");
+                write_file(work.path().join(name), bytes);
             }
-            fs::write(work.path().join("progress"), &progress).expect("written");
+            write_file(work.path().join("progress"), &progress);
             let opened = options_with_pieces().check(check).open(work.path());
             let mut journal = opened.unwrap_or_else(|error| panic!("{check:?}, {subset:b}: {error}"));
             let next = journal.next_sequence();
             assert!((60..=400).contains(&next), "{subset:b}: {next}");
-            append(&mut journal, next..next + 300).expect("appended");
+            journal.append_events(next..next + 300);
             drop(journal);
-            assert_eq!(read(work.path()).expect("whole"), events(0..next + 300), "{check:?}, {subset:b}");
+            assert_eq!(read_whole(work.path()), events(0..next + 300), "{check:?}, {subset:b}");
             outcomes.insert(next);
         }
     }
@@ -296,9 +291,9 @@ fn a_failed_write_of_a_piece_fails_its_batch() {
     for step in ["piece.write.before", "piece.write.half", "piece.write.after"] {
         for passes in [0, 1, 5] {
             let scratch = scratch_on_disk();
-            let mut journal = options_with_pieces().open(scratch.path()).expect("opened");
-            append(&mut journal, 0..300).expect("appended");
-            faults::fail(scratch.path(), step, passes, EIO);
+            let mut journal = options_with_pieces().opened(&scratch);
+            journal.append_events(0..300);
+            faults::fail(&scratch, step, passes, EIO);
             let mut written = 300;
             let error = loop {
                 match append(&mut journal, written..written + 300) {
@@ -312,16 +307,16 @@ fn a_failed_write_of_a_piece_fails_its_batch() {
                 "{step}: {error}"
             );
             assert_eq!(journal.durable(), written);
-            faults::mend(scratch.path());
+            faults::mend(&scratch);
             assert!(matches!(journal.append(b"more", true), Err(Error::Failed(_))), "{step}");
             drop(journal);
             let mut journal =
-                options_with_pieces().open(scratch.path()).unwrap_or_else(|error| panic!("{step}: {error}"));
+                options_with_pieces().open(&scratch).unwrap_or_else(|error| panic!("{step}: {error}"));
             let next = journal.next_sequence();
             assert!((written..=written + 300).contains(&next), "{step}: {next} of {written}");
-            append(&mut journal, next..next + 400).expect("appended");
+            journal.append_events(next..next + 400);
             drop(journal);
-            assert_eq!(read(scratch.path()).expect("whole"), events(0..next + 400), "{step}");
+            assert_eq!(read_whole(&scratch), events(0..next + 400), "{step}");
         }
     }
 }
@@ -333,7 +328,7 @@ fn a_journal_can_be_read_while_it_is_written() {
     let scratch = scratch_on_disk();
     let open = || -> Journal {
         let options = Options::new().segment_size(1 << 20).frame_size(20_000).piece_size(40_000);
-        options.retention(Retention::Size(8 << 20)).open(scratch.path()).expect("opened")
+        options.retention(Retention::Size(8 << 20)).opened(&scratch)
     };
     let mut journal = open();
     let directory = scratch.path().to_owned();
@@ -365,7 +360,7 @@ fn a_journal_can_be_read_while_it_is_written() {
     let mut written = 0;
     while begun.elapsed() < Duration::from_millis(1500) && !reads.is_finished() {
         for batch in [3000, 10, 20_000] {
-            append(&mut journal, written..written + batch).expect("appended");
+            journal.append_events(written..written + batch);
             written += batch;
         }
     }
@@ -373,6 +368,6 @@ fn a_journal_can_be_read_while_it_is_written() {
     let (reads, found) = reads.join().expect("never damaged");
     assert!(reads > 0 && found < written, "{reads} reads, {found} of {written}");
     drop(journal);
-    let first = Reader::open(scratch.path()).expect("whole").first_sequence();
-    assert_eq!(read(scratch.path()).expect("whole"), events(first..written));
+    let first = Reader::open(&scratch).expect("whole").first_sequence();
+    assert_eq!(read_whole(&scratch), events(first..written));
 }

@@ -6,7 +6,8 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use common::{append, events, read, segments, small};
+use common::{Appending, Opening, events, read, read_whole, segments, small};
+use testkit::{read_file, write_file};
 
 fn run(directory: &Path, arguments: &[&str], input: &str) -> Output {
     let (command, rest) = arguments.split_first().expect("a command");
@@ -31,9 +32,9 @@ fn text(bytes: &[u8]) -> String {
 fn the_command_lists_verifies_and_truncates_journals() {
     let scratch = common::scratch();
     let directory = scratch.path();
-    let mut journal = small().open(directory).expect("opened");
-    append(&mut journal, 0..10).expect("appended");
-    append(&mut journal, 10..20).expect("appended");
+    let mut journal = small().opened(directory);
+    journal.append_events(0..10);
+    journal.append_events(10..20);
     journal.snapshots().expect("open").save(15, b"state").expect("saved");
     journal.close().expect("closed");
 
@@ -65,9 +66,9 @@ fn the_command_lists_verifies_and_truncates_journals() {
         .nth(2)
         .and_then(|line| line.split_whitespace().nth(1)?.parse().ok())
         .expect("an offset");
-    let mut bytes = std::fs::read(&segment).expect("there");
+    let mut bytes = read_file(&segment);
     bytes[offset + 70] ^= 4;
-    std::fs::write(&segment, bytes).expect("written");
+    write_file(&segment, bytes);
     let verified = run(directory, &["verify"], "");
     assert_eq!(verified.status.code(), Some(1));
     assert!(
@@ -83,6 +84,6 @@ fn the_command_lists_verifies_and_truncates_journals() {
     assert!(read(directory).is_err());
     let cut = run(directory, &["truncate"], "y\n");
     assert_eq!(cut.status.code(), Some(0), "{cut:?}");
-    assert_eq!(read(directory).expect("whole again"), events(0..10));
+    assert_eq!(read_whole(directory), events(0..10));
     assert!(text(&cut.stdout).contains("kept: "), "{cut:?}");
 }

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use common::{append, event, events, read, small};
+use common::{Appending, Opening, append, event, events, read_whole, scratch, small};
 use disruptor_journal::{Error, Follow, Reader, Retention, Sequence};
 use testkit::Patience;
 
@@ -29,10 +29,10 @@ fn follow_to(follow: &mut Follow, end: Sequence) -> Vec<Vec<u8>> {
 
 #[test]
 fn followers_get_each_event_once_while_it_is_written() {
-    let scratch = common::scratch();
-    let directory = scratch.path().join("day");
-    let mut journal = small().open(&directory).expect("opened");
-    append(&mut journal, 0..100).expect("appended");
+    let scratch = scratch();
+    let directory = scratch.join("day");
+    let mut journal = small().opened(&directory);
+    journal.append_events(0..100);
     let tail = journal.tail();
     let followers = [0, 57, 100].map(|from| {
         let here = tail.follow(from).expect("there");
@@ -40,7 +40,7 @@ fn followers_get_each_event_once_while_it_is_written() {
         [here, there].map(|mut follow| (from, thread::spawn(move || follow_to(&mut follow, 3000))))
     });
     for batch in 1..30 {
-        append(&mut journal, batch * 100..(batch + 1) * 100).expect("appended");
+        journal.append_events(batch * 100..(batch + 1) * 100);
     }
     for (from, follower) in followers.into_iter().flatten() {
         assert_eq!(follower.join().expect("no panic"), events(from..3000), "from {from}");
@@ -49,23 +49,23 @@ fn followers_get_each_event_once_while_it_is_written() {
 
 #[test]
 fn without_published_progress_this_process_still_follows_and_the_journal_opens_whole() {
-    let scratch = common::scratch();
-    let directory = scratch.path().join("day");
-    let mut journal = small().publish_progress(false).open(&directory).expect("opened");
+    let scratch = scratch();
+    let directory = scratch.join("day");
+    let mut journal = small().publish_progress(false).opened(&directory);
     let mut follow = journal.tail().follow(0).expect("there");
-    append(&mut journal, 0..100).expect("appended");
+    journal.append_events(0..100);
     assert_eq!(follow_to(&mut follow, 100), events(0..100));
     assert!(!directory.join("progress").exists());
     journal.close().expect("closed");
-    assert_eq!(small().open(&directory).expect("opened").next_sequence(), 100);
+    assert_eq!(small().opened(&directory).next_sequence(), 100);
     assert!(directory.join("progress").exists());
 }
 
 #[test]
 fn followers_get_only_durable_events() {
-    let scratch = common::scratch();
-    let directory = scratch.path().join("day");
-    let mut journal = small().open(&directory).expect("opened");
+    let scratch = scratch();
+    let directory = scratch.join("day");
+    let mut journal = small().opened(&directory);
     let mut follows = [journal.tail().follow(0).expect("there"), Follow::open(&directory, 0).expect("there")];
     journal.append(&event(0), false).expect("appended");
     for follow in &mut follows {
@@ -87,9 +87,9 @@ fn a_follower_in_another_process_continues_when_the_writer_returns() {
         assert_eq!(follow_to(&mut follow, 2000), events(0..2000));
         return;
     }
-    let scratch = common::scratch();
-    let directory = scratch.path().join("day");
-    let mut journal = small().open(&directory).expect("opened");
+    let scratch = scratch();
+    let directory = scratch.join("day");
+    let mut journal = small().opened(&directory);
     let mut child = Command::new(std::env::current_exe().expect("this test"))
         .args(["a_follower_in_another_process_continues_when_the_writer_returns", "--exact"])
         .env(DIRECTORY, &directory)
@@ -97,10 +97,10 @@ fn a_follower_in_another_process_continues_when_the_writer_returns() {
         .spawn()
         .expect("a child");
     for batch in 0..20 {
-        append(&mut journal, batch * 100..(batch + 1) * 100).expect("appended");
+        journal.append_events(batch * 100..(batch + 1) * 100);
         if batch % 5 == 4 {
             journal.close().expect("closed");
-            journal = small().open(&directory).expect("opened");
+            journal = small().opened(&directory);
         }
     }
     assert!(child.wait().expect("it ends").success());
@@ -108,14 +108,14 @@ fn a_follower_in_another_process_continues_when_the_writer_returns() {
 
 #[test]
 fn retention_keeps_held_events_up_to_a_limit() {
-    let scratch = common::scratch();
+    let scratch = scratch();
     for (limit, first_is_kept) in [(u64::MAX, true), (200 << 10, false)] {
-        let directory = scratch.path().join(limit.to_string());
+        let directory = scratch.join(limit.to_string());
         let options = small().retention(Retention::Size(0)).keep_at_most(limit);
-        let mut journal = options.open(&directory).expect("opened");
+        let mut journal = options.opened(&directory);
         journal.tail().keep_from(0);
         for batch in 0..100 {
-            append(&mut journal, batch * 100..(batch + 1) * 100).expect("appended");
+            journal.append_events(batch * 100..(batch + 1) * 100);
         }
         journal.close().expect("closed");
         let first = Reader::open(&directory).expect("whole").first_sequence();
@@ -132,32 +132,32 @@ fn retention_keeps_held_events_up_to_a_limit() {
 
 #[test]
 fn a_journal_begins_with_the_configured_sequence() {
-    let scratch = common::scratch();
-    let directory = scratch.path().join("day");
-    let mut journal = small().first_sequence(1_000).open(&directory).expect("opened");
+    let scratch = scratch();
+    let directory = scratch.join("day");
+    let mut journal = small().first_sequence(1_000).opened(&directory);
     assert_eq!(journal.next_sequence(), 1_000);
-    append(&mut journal, 1_000..1_500).expect("appended");
+    journal.append_events(1_000..1_500);
     drop(journal);
-    assert_eq!(read(&directory).expect("whole"), events(1_000..1_500));
-    let journal = small().first_sequence(7).open(&directory).expect("opened");
+    assert_eq!(read_whole(&directory), events(1_000..1_500));
+    let journal = small().first_sequence(7).opened(&directory);
     assert_eq!((journal.next_sequence(), journal.tail().first_sequence().expect("there")), (1_500, 1_000));
-    assert!(small().first_sequence(-1).open(scratch.path().join("x")).is_err());
+    assert!(small().first_sequence(-1).open(scratch.join("x")).is_err());
 }
 
 #[test]
 fn a_follower_notices_a_truncation_although_the_journal_has_grown_again() {
-    let scratch = common::scratch();
-    let mut journal = small().open(scratch.path()).expect("opened");
+    let scratch = scratch();
+    let mut journal = small().opened(&scratch);
     [0..10, 10..20].into_iter().for_each(|events| append(&mut journal, events).expect("appended"));
-    let mut follow = Follow::open(scratch.path(), 0).expect("opened");
+    let mut follow = Follow::open(&scratch, 0).expect("opened");
     follow_to(&mut follow, 20);
     drop(journal);
-    let plan = disruptor_journal::tools::Truncation::plan(scratch.path(), Some(10)).expect("planned");
+    let plan = disruptor_journal::tools::Truncation::plan(&scratch, Some(10)).expect("planned");
     let end = plan.end();
     plan.apply().expect("truncated");
-    let mut later = Follow::open(scratch.path(), end).expect("opened");
+    let mut later = Follow::open(&scratch, end).expect("opened");
 
-    append(&mut small().open(scratch.path()).expect("opened"), end..30).expect("appended");
+    append(&mut small().opened(&scratch), end..30).expect("appended");
     assert!(follow.wait(Duration::ZERO).is_err());
     assert!(follow.next_event().is_err_and(|error| error.to_string().contains("was truncated")));
     assert_eq!(follow_to(&mut later, 30), events(end..30));

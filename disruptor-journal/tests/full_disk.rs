@@ -4,13 +4,15 @@ mod common;
 
 use common::large::{ENOSPC, append, options, read};
 use common::small_disk::SmallDisk;
+use common::{Opening, scratch};
 use disruptor_journal::{Error, Options, Retention};
+use testkit::write_file;
 
 /// The kernel itself reports the errors here, not a simulation.
 #[test]
 fn a_full_file_system_loses_no_durable_event() {
-    let scratch = common::scratch();
-    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 24 << 20) else { return };
+    let scratch = scratch();
+    let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 24 << 20) else { return };
     let directory = disk.0.join("day");
     // The disk has space for the smaller segments, plus half of a full-size segment.
     let mut journal = options().open(&directory).expect("it has room");
@@ -23,14 +25,14 @@ fn a_full_file_system_loses_no_durable_event() {
     assert_eq!(read(&directory), acknowledged, "what was durable can be read");
     drop(options().open(&directory).expect("a mark needs hardly any space"));
     disk.resize(80 << 20);
-    let mut journal = options().open(&directory).expect("opened");
+    let mut journal = options().opened(&directory);
     assert_eq!(journal.next_sequence(), acknowledged);
     append(&mut journal, 400).expect("there is room");
     journal.close().expect("closed");
     assert_eq!(read(&directory), 400);
 
     // Run out of space again, this time on a smaller file system.
-    let tight = SmallDisk::mount(&scratch.path().join("tight"), 10 << 20).expect("as before");
+    let tight = SmallDisk::mount(&scratch.join("tight"), 10 << 20).expect("as before");
     let directory = tight.0.join("day");
     let mut journal = options().open(&directory).expect("it has room");
     append(&mut journal, 1_000).expect_err("it is full");
@@ -39,7 +41,7 @@ fn a_full_file_system_loses_no_durable_event() {
     drop(journal);
     assert_eq!(read(&directory), acknowledged);
     tight.resize(80 << 20);
-    let mut journal = options().open(&directory).expect("opened");
+    let mut journal = options().opened(&directory);
     append(&mut journal, 400).expect("there is room");
     drop(journal);
     assert_eq!(read(&directory), 400);
@@ -47,8 +49,8 @@ fn a_full_file_system_loses_no_durable_event() {
 
 #[test]
 fn a_journal_opens_and_applies_retention_without_a_free_block() {
-    let scratch = common::scratch();
-    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 1 << 20) else { return };
+    let scratch = scratch();
+    let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 1 << 20) else { return };
     let (directory, options) =
         (disk.0.join("day"), common::small().keep_from(0).retention(Retention::Size(0)));
     let mut journal = options.clone().open(&directory).expect("it has room");
@@ -73,19 +75,19 @@ fn a_journal_opens_and_applies_retention_without_a_free_block() {
 
 #[test]
 fn a_journal_leaves_space_for_other_files() {
-    let scratch = common::scratch();
-    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 8 << 20) else { return };
+    let scratch = scratch();
+    let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 8 << 20) else { return };
     let options = Options::new().segment_size(128 << 10).leave_free(u64::MAX);
     let mut journal = options.open(disk.0.join("day")).expect("it has room");
     assert!(append(&mut journal, 1_000).expect_err("it is full").is_disk_full());
     assert!(journal.durable() > 50, "{}", journal.durable());
-    std::fs::write(disk.0.join("other"), vec![1; 240 << 10]).expect("1/32 of the disk is free");
+    write_file(disk.0.join("other"), vec![1; 240 << 10]);
 }
 
 #[test]
 fn fallocate_finds_a_full_disk_before_the_events_do() {
-    let scratch = common::scratch();
-    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 24 << 20) else { return };
+    let scratch = scratch();
+    let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 24 << 20) else { return };
     let (directory, options) = (disk.0.join("day"), options().fallocate_in_bulk(true));
     let mut journal = options.clone().open(&directory).expect("it has room");
     let error = append(&mut journal, 1_000).expect_err("it is full");
@@ -94,7 +96,7 @@ fn fallocate_finds_a_full_disk_before_the_events_do() {
     drop(journal);
     assert_eq!(read(&directory), acknowledged);
     disk.resize(80 << 20);
-    let mut journal = options.open(&directory).expect("opened");
+    let mut journal = options.opened(&directory);
     append(&mut journal, 400).expect("there is room");
     journal.close().expect("closed");
     assert_eq!(read(&directory), 400);

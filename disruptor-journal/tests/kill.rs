@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use common::{append, event, events, read, small};
+use common::{Appending, Opening, event, events, read, read_whole, scratch, small};
 use disruptor_crash::{Kill, Session, Steps, tell};
 use disruptor_journal::{Reader, Retention, Sequence, SyncPolicy, tools};
 use testkit::until;
@@ -38,12 +38,12 @@ fn child() {
     let options = || small().frame_size(700).piece_size(1).retention(Retention::Snapshot).snapshots_kept(1);
     let mut written = 0;
     for round in 0..3 {
-        let mut journal = options().open(directory).expect("opened");
+        let mut journal = options().opened(directory);
         assert_eq!(journal.next_sequence(), written);
         let snapshots = journal.snapshots().expect("open");
         for batch in 0..12 {
             let size = [1, 40, MOST][batch % 3];
-            append(&mut journal, written..written + size).expect("appended");
+            journal.append_events(written..written + size);
             written += size;
             acknowledge(written);
         }
@@ -57,7 +57,7 @@ fn child() {
         until("a segment is ahead", || {
             tools::list(directory, |_| {}).is_ok_and(|contents| contents.ahead == 1)
         });
-        append(&mut journal, written..written + 3).expect("appended");
+        journal.append_events(written..written + 3);
         written += 3;
         acknowledge(written);
         if round < 2 {
@@ -101,8 +101,8 @@ fn run(directory: &Path, kill: Option<&Kill>) -> ChildRun {
 
 /// Returns the steps of a run, with the number of times that each step was reached.
 fn record_steps() -> Steps {
-    let scratch = common::scratch();
-    let ran = run(&scratch.path().join("day"), None);
+    let scratch = scratch();
+    let ran = run(&scratch.join("day"), None);
     assert_eq!((ran.code, ran.durable > 1500), (Some(0), true), "the recording run goes well");
     ran.session.steps().expect("recorded")
 }
@@ -163,8 +163,8 @@ fn a_process_killed_at_any_step_keeps_its_durable_events() {
     let (mut killed, mut missed) = (0, 0);
     for (step, count) in &steps {
         for pass in passes(*count) {
-            let scratch = common::scratch();
-            let directory = scratch.path().join("day");
+            let scratch = scratch();
+            let directory = scratch.join("day");
             let ran = run(&directory, Some(&Kill { step: step.clone(), pass }));
             let what = format!("{step}, pass {pass} of {count}");
             // The number of times that the background thread reaches a step depends on timing, so this run
@@ -210,10 +210,10 @@ fn check(directory: &Path, ran: &ChildRun, what: &str) {
         assert!(latest.sequence >= first, "{what}");
     }
     // The recovered journal must accept new events.
-    let mut journal = small().open(directory).expect("opened");
-    append(&mut journal, next..next + 200).expect("appended");
+    let mut journal = small().opened(directory);
+    journal.append_events(next..next + 200);
     drop(journal);
-    assert_eq!(read(directory).expect("whole"), events(first..next + 200), "{what}");
+    assert_eq!(read_whole(directory), events(first..next + 200), "{what}");
     if let (Some(cut), true) = (ran.cutting, directory.join("copied").exists()) {
         check_cut(&directory.join("copied"), cut, what);
     }
@@ -247,17 +247,17 @@ fn a_killed_process_keeps_events_that_were_written_without_a_sync() {
     if disruptor_crash::directory().is_some() {
         return;
     }
-    let scratch = common::scratch();
+    let scratch = scratch();
     for sync in [SyncPolicy::None, SyncPolicy::Interval(Duration::from_secs(3600))] {
-        let directory = scratch.path().join(format!("{sync:?}"));
-        let mut journal = small().sync(sync).open(&directory).expect("opened");
+        let directory = scratch.join(format!("{sync:?}"));
+        let mut journal = small().sync(sync).opened(&directory);
         for sequence in 0..700 {
             journal.append(&event(sequence), sequence % 10 == 9).expect("appended");
         }
-        let image = scratch.path().join("image");
+        let image = scratch.join("image");
         common::copy(&directory, &image);
         drop(journal);
-        assert_eq!(read(&image).expect("whole"), events(0..700));
+        assert_eq!(read_whole(&image), events(0..700));
         fs::remove_dir_all(image).expect("removed");
     }
 }

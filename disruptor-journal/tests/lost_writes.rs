@@ -12,6 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use disruptor_journal::{Error, Journal, Options, Reader, SyncPolicy, tools};
+use testkit::write_file;
 
 const MIB: u64 = 1 << 20;
 
@@ -161,7 +162,7 @@ impl Disk {
         let device = run(Command::new("losetup").args(["--find", "--show"]).arg(image));
         if let Some(most) = most {
             let name = device.trim_start_matches("/dev/");
-            fs::write(format!("/sys/block/{name}/queue/max_sectors_kb"), most).expect("a loop device");
+            write_file(format!("/sys/block/{name}/queue/max_sectors_kb"), most);
         }
         self.mounted = Some(Mounted::new(self.below.0.join("mounted"), &["-o", self.options, &device]));
         // The device can be detached once it is unmounted.

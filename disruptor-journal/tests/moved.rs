@@ -8,16 +8,16 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::time::Duration;
 
-use common::{append, events, read, segments, small};
+use common::{Appending, Opening, events, read_whole, segments, small};
 use disruptor_journal::{Follow, Reader, Retention, tools};
-use testkit::until;
+use testkit::{remove_file, until};
 
 /// Opens a journal at the path `given`, calls `moves` to make that path resolve elsewhere, and then uses all
 /// open handles. `now` is the journal's directory after the move.
 fn check_journal_stays(given: &Path, moves: impl FnOnce(), now: &Path) {
     let options = || small().retention(Retention::Snapshot).snapshots_kept(1);
-    let mut journal = options().open(given).expect("opened");
-    append(&mut journal, 0..1000).expect("appended");
+    let mut journal = options().opened(given);
+    journal.append_events(0..1000);
     let snapshots = journal.snapshots().expect("open");
     let reader = Reader::open(given).expect("readable");
     let mut replay = reader.replay(0).expect("there");
@@ -27,7 +27,7 @@ fn check_journal_stays(given: &Path, moves: impl FnOnce(), now: &Path) {
     // Another journal is now at the old path.
     let other = given.exists().then(|| {
         let mut journal = options().open(given).expect("another journal");
-        append(&mut journal, 7..9).expect("appended");
+        journal.append_events(7..9);
         journal.close().expect("closed");
         common::read(given).expect("whole")
     });
@@ -36,7 +36,7 @@ fn check_journal_stays(given: &Path, moves: impl FnOnce(), now: &Path) {
         let expected = common::event(sequence);
         assert_eq!(replay.next_event().expect("whole").expect("there").bytes, expected);
     }
-    append(&mut journal, 1000..2000).expect("appended");
+    journal.append_events(1000..2000);
     for follow in [&mut follow, &mut own] {
         for sequence in 0..2000 {
             assert!(follow.wait(Duration::from_secs(60)).expect("watched"));
@@ -48,14 +48,14 @@ fn check_journal_stays(given: &Path, moves: impl FnOnce(), now: &Path) {
     snapshots.save(1900, b"state").expect("saved");
     assert_eq!(reader.snapshots().latest().expect("whole").expect("saved").sequence, 1900);
     until("old segments go", || segments(now).len() <= 3);
-    append(&mut journal, 2000..3000).expect("appended");
+    journal.append_events(2000..3000);
     journal.close().expect("closed");
 
     let first = Reader::open(now).expect("readable").first_sequence();
     assert!((1..=1900).contains(&first), "{first}");
-    assert_eq!(read(now).expect("whole"), events(first..3000));
+    assert_eq!(read_whole(now), events(first..3000));
     if let Some(other) = other {
-        assert_eq!(read(given).expect("whole"), other, "nothing of it was touched");
+        assert_eq!(read_whole(given), other, "nothing of it was touched");
         assert_eq!(tools::verify(given, |_| {}).expect("whole").snapshots, 0);
     }
 }
@@ -63,21 +63,21 @@ fn check_journal_stays(given: &Path, moves: impl FnOnce(), now: &Path) {
 #[test]
 fn a_journal_keeps_its_directory_when_the_working_directory_changes() {
     let (scratch, elsewhere) = (common::scratch(), common::scratch());
-    std::env::set_current_dir(scratch.path()).expect("it exists");
+    std::env::set_current_dir(&scratch).expect("it exists");
     let moves = || std::env::set_current_dir(elsewhere.path()).expect("it exists");
     fs::create_dir(elsewhere.path().join("day")).expect("made");
-    check_journal_stays(Path::new("day"), moves, &scratch.path().join("day"));
+    check_journal_stays(Path::new("day"), moves, &scratch.join("day"));
 }
 
 #[test]
 fn a_journal_keeps_its_directory_when_a_symbolic_link_changes() {
     let scratch = common::scratch();
-    let at = |name: &str| scratch.path().join(name);
+    let at = |name: &str| scratch.join(name);
     symlink(at("first"), at("link")).expect("made");
     fs::create_dir_all(at("first")).expect("made");
     fs::create_dir_all(at("second/day")).expect("made");
     let moves = || {
-        fs::remove_file(at("link")).expect("removed");
+        remove_file(at("link"));
         symlink(at("second"), at("link")).expect("made");
     };
     check_journal_stays(&at("link/day"), moves, &at("first/day"));
@@ -86,14 +86,14 @@ fn a_journal_keeps_its_directory_when_a_symbolic_link_changes() {
 #[test]
 fn a_journal_keeps_its_directory_when_that_is_renamed() {
     let scratch = common::scratch();
-    let at = |name: &str| scratch.path().join(name);
+    let at = |name: &str| scratch.join(name);
     let moves = || {
         fs::rename(at("day"), at("yesterday")).expect("renamed");
         fs::create_dir(at("day")).expect("made");
     };
     check_journal_stays(&at("day"), moves, &at("yesterday"));
     let scratch = common::scratch();
-    let at = |name: &str| scratch.path().join(name);
+    let at = |name: &str| scratch.join(name);
     check_journal_stays(
         &at("day"),
         || fs::rename(at("day"), at("yesterday")).expect("renamed"),

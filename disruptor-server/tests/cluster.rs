@@ -10,11 +10,11 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-use client::{Json, Requests, Response, begin, local, new_directory, read_head};
+use client::{Json, Requests, Response, Scratch, Starting, begin, local, new_directory, read_head};
 use disruptor_server::pipeline::{BoxError, Event, Stage, Verdict};
 use disruptor_server::{ClusterSettings, Role, Server, Token};
 use serde_json::{Value, json};
-use testkit::{Patience, free_port, until, within};
+use testkit::{Patience, free_port, remove_file, until, within, write_file};
 
 /// Returns the `cluster` settings of one of the servers that have these names and ports.
 fn cluster_settings(node: usize, names: &[&str], ports: &[u16]) -> Value {
@@ -33,7 +33,7 @@ fn start(scratch: &Path, node: &str, seed: Option<u16>) -> (Server, u16) {
         ..ClusterSettings::default()
     };
     let server = local(scratch.join(node)).cluster(settings);
-    (server.stage("count", Count::default).start().expect("started"), gossip)
+    (server.stage("count", Count::default).started(), gossip)
 }
 
 /// A custom stage that rejects every event, and gives the number of events so far as the reason.
@@ -98,9 +98,9 @@ fn promote_among_three(leader: SocketAddr, name: &str, observer: SocketAddr) {
 fn pipelines_have_copies_that_take_over() {
     within("pipelines have copies that take over", || {
         let scratch = new_directory();
-        let (first, gossip) = start(scratch.path(), "a", None);
-        let (second, seed) = start(scratch.path(), "b", Some(gossip));
-        let (third, _) = start(scratch.path(), "c", Some(gossip));
+        let (first, gossip) = start(&scratch, "a", None);
+        let (second, seed) = start(&scratch, "b", Some(gossip));
+        let (third, _) = start(&scratch, "c", Some(gossip));
         let (a, b) = (first.address(), second.address());
         let definition = r#"{
             "name": "orders", "consistency": "quorum",
@@ -111,7 +111,7 @@ fn pipelines_have_copies_that_take_over() {
 
         let events = "POST /api/v1/disruptor/orders/events";
         let until = "POST /api/v1/disruptor/orders/events?until=replicate";
-        let outcome = call(b, until, &[], r#"{"amount": 5}"#).expect(200).json();
+        let outcome = call(b, until, &[], r#"{"amount": 5}"#).ok_json();
         assert_eq!((&outcome["sequence"], &outcome["outcome"]), (&0.into(), &"handled".into()));
         let key = ["Idempotency-Key: payment-7"];
         call(a, events, &key, r#"{"amount": 50}"#).expect(200);
@@ -119,7 +119,7 @@ fn pipelines_have_copies_that_take_over() {
         // When the first server stops, the second server takes over and has all published events.
         first.stop(Duration::from_secs(30)).expect("stopped");
         promote_among_three(b, "b", b);
-        let again = call(b, events, &key, r#"{"amount": 50}"#).expect(200).json();
+        let again = call(b, events, &key, r#"{"amount": 50}"#).ok_json();
         assert_eq!((&again["sequence"], &again["duplicate"]), (&1.into(), &true.into()));
         for other in [r#"{"amount": 51}"#, r#"[{"amount": 50}, {"amount": 50}]"#] {
             call(b, events, &key, other).expect(422);
@@ -130,7 +130,7 @@ fn pipelines_have_copies_that_take_over() {
 
         // The first server restarts with its replica. The replica is removed when the pipeline is deleted
         // through the other server.
-        let (first, _) = start(scratch.path(), "a", Some(seed));
+        let (first, _) = start(&scratch, "a", Some(seed));
         wait(first.address(), |cluster| cluster["pipelines"][0]["leader"] == "b");
         let follow = "GET /api/v1/disruptor/orders/events?follow=true";
         let last = format!("Last-Event-ID: 1@{}", read.lines()[1]["time"].as_str().expect("a time"));
@@ -157,7 +157,7 @@ fn pipelines_have_copies_that_take_over() {
             assert_eq!(end.json()["code"], "pipeline_replaced");
         }
         let mut patience = Patience::default();
-        while scratch.path().join("a/orders").exists() {
+        while scratch.join("a/orders").exists() {
             patience.check("the copy is still there");
         }
         for server in [third, second, first] {
@@ -248,7 +248,7 @@ struct Pair {
     /// The header with a token that has all permissions.
     admin: String,
     token: Token,
-    scratch: tempfile::TempDir,
+    scratch: Scratch,
 }
 
 const A: usize = 0;
@@ -281,14 +281,14 @@ impl Pair {
         config["allow"] = json!({"read": [self.scratch.path()]});
         change(&mut config);
         let path = self.scratch.path().join(format!("{}.json", NODES[node]));
-        std::fs::write(&path, config.to_string()).expect("written");
+        write_file(&path, config.to_string());
         path
     }
 
     fn start(&mut self, node: usize, change: impl FnOnce(&mut Value)) {
         let builder = local(self.scratch.path().join(NODES[node]));
         let builder = builder.stage("count", Count::default);
-        self.servers[node] = Some(builder.config(self.configure(node, change)).start().expect("started"));
+        self.servers[node] = Some(builder.config(self.configure(node, change)).started());
     }
 
     fn stop(&mut self, node: usize) {
@@ -339,7 +339,7 @@ impl Pair {
     fn data(&self, node: usize, name: &str, count: usize) -> Vec<Value> {
         let path = format!("/api/v1/disruptor/{name}");
         self.wait(node, &path, |it| it["next"].as_u64() >= Some(count as u64));
-        let events = self.get(node, &format!("{path}/events?from=0")).expect(200).lines();
+        let events = self.get(node, &format!("{path}/events?from=0")).ok_lines();
         events.into_iter().map(|mut event| event["data"].take()).collect()
     }
 
@@ -361,7 +361,7 @@ impl Pair {
     }
 
     fn has_alert(&self, node: usize, kind: &str) -> bool {
-        let alerts = self.get(node, "/api/v1/alerts").expect(200).json();
+        let alerts = self.get(node, "/api/v1/alerts").ok_json();
         alerts.as_array().expect("a list").iter().any(|alert| alert["kind"] == kind)
     }
 
@@ -400,7 +400,7 @@ impl Pair {
 
     /// Publishes to `orders`, and returns what a stage has made of the event.
     fn outcome(&self, node: usize, stage: &str, body: &str) -> Value {
-        self.orders(node, "POST", &format!("/events?until={stage}"), body).expect(200).json()
+        self.orders(node, "POST", &format!("/events?until={stage}"), body).ok_json()
     }
 
     /// Starts a pair in which `A` leads `orders`, but advertises the URL of the returned listener.
@@ -439,11 +439,8 @@ fn a_standby_forwards_with_the_rights_of_the_caller() {
 
         // The first request takes the fast path, and the second request doesn't.
         let key = "Idempotency-Key: one";
-        assert_eq!(
-            pair.call(B, PUBLISH, &[key], "1").expect(200).json(),
-            json!({"sequence": 0, "events": 1})
-        );
-        let again = pair.call(B, &format!("{PUBLISH}?timeout=30"), &[key], "1").expect(200).json();
+        assert_eq!(pair.call(B, PUBLISH, &[key], "1").ok_json(), json!({"sequence": 0, "events": 1}));
+        let again = pair.call(B, &format!("{PUBLISH}?timeout=30"), &[key], "1").ok_json();
         assert_eq!(again["duplicate"], true);
         let refused = call(standby, PUBLISH, &[&format!("Authorization: Bearer {secret}")], "2").expect(401);
         assert!(refused.header("www-authenticate").is_some(), "{refused:?}");
@@ -564,7 +561,7 @@ fn a_leader_with_https_is_trusted_through_its_private_authority() {
         let mut pair = Pair::new();
         let directory = pair.scratch.path().to_owned();
         let write = |name: &str, text: String| {
-            std::fs::write(directory.join(name), text).expect("written");
+            write_file(directory.join(name), text);
             directory.join(name)
         };
         let authority = || {
@@ -600,7 +597,7 @@ fn a_leader_with_https_is_trusted_through_its_private_authority() {
         assert!(refused.text().contains("server.cluster.ca_file"), "{}", refused.text());
         write("ca.pem", right.pem());
         pair.server(B).reload().expect("reloaded");
-        assert_eq!(pair.publish(B, "1").expect(200).json()["sequence"], 0);
+        assert_eq!(pair.publish(B, "1").ok_json()["sequence"], 0);
     });
 }
 
@@ -616,7 +613,7 @@ fn batches_and_routes_reach_the_pipelines_of_other_leaders_once() {
             |node, key, body: Value| pair.call(node, "POST /api/v1/events/batch", &[key], &body.to_string());
         for (node, is_repeated) in [(A, false), (B, true)] {
             let answer = batch(node, "Idempotency-Key: one", json!({"audit": [1, 2], "orders": [0]}));
-            let answer = answer.expect(200).json();
+            let answer = answer.ok_json();
             assert_eq!(answer["audit"]["sequence"], 1);
             assert_eq!(["audit", "orders"].map(|name| answer[name]["duplicate"] == true), [is_repeated; 2]);
         }
@@ -660,7 +657,7 @@ fn stopped_stages_and_settled_letters_survive_a_handover_and_a_restart() {
         pair.get(B, &format!("{ORDERS}/health")).expect(200);
         assert!(!pair.has_alert(B, "stopped"));
         let resend = format!("POST {ORDERS}/dead/0");
-        assert_eq!(pair.call(B, &resend, &[], "21").expect(200).json()["sequence"], 3);
+        assert_eq!(pair.call(B, &resend, &[], "21").ok_json()["sequence"], 3);
         pair.orders(B, "DELETE", "/dead/1", "").expect(204);
         pair.wait(B, ORDERS, |it| it["status"]["stages"][0]["position"] == 4);
         pair.orders(B, "POST", "/stop", "").expect(200);
@@ -670,9 +667,9 @@ fn stopped_stages_and_settled_letters_survive_a_handover_and_a_restart() {
             for node in [A, B] {
                 pair.wait(node, ORDERS, |it| it["status"]["state"] == "stopped");
                 assert_eq!(pair.get(node, ORDERS).json()["status"]["stages"][0]["position"], 4);
-                let open = pair.get(node, &format!("{ORDERS}/dead")).expect(200).lines();
+                let open = pair.get(node, &format!("{ORDERS}/dead")).ok_lines();
                 assert!(open.len() == 1 && open[0]["event"]["sequence"] == 2, "{open:?}");
-                assert_eq!(pair.call(node, &resend, &[], "").expect(200).json()["duplicate"], true);
+                assert_eq!(pair.call(node, &resend, &[], "").ok_json()["duplicate"], true);
             }
         };
         pair.promote(B, "orders");
@@ -697,7 +694,7 @@ fn the_next_leader_resumes_a_file_input() {
         let pair = Pair::plain();
         let log = pair.scratch.path().join("orders.log");
         pair.follow(&log);
-        let line = |number: usize| std::fs::write(&log, format!("{{\"n\":{number}}}\n")).expect("written");
+        let line = |number: usize| write_file(&log, format!("{{\"n\":{number}}}\n"));
         line(0);
         // Without the stored positions, a new leader would assume that each rotated file predates the input.
         for (number, node) in [(1, B), (2, A)] {
@@ -718,7 +715,7 @@ fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
         within("a new leader has another copy of a file", move || {
             let mut pair = Pair::plain();
             let log = pair.scratch.path().join("orders.log");
-            let write = |text: String| std::fs::write(&log, text).expect("written");
+            let write = |text: String| write_file(&log, text);
             let is_rotated = copy.starts_with("rotated");
             // Five lines are less than the head by which a file is known.
             let copied = if copy.ends_with("tiny") { 5 } else { 50 };
@@ -734,10 +731,10 @@ fn a_new_leader_waits_for_a_short_copy_of_a_file_but_reads_another_file() {
 
             // The files become those of another machine. A cloned disk has even the same inodes.
             if copy != "cloned" {
-                std::fs::remove_file(&log).expect("removed");
+                remove_file(&log);
             }
             if is_rotated {
-                std::fs::remove_file(log.with_extension("log.1")).expect("removed");
+                remove_file(log.with_extension("log.1"));
             }
             write(lines(if copy == "another" { 100..110 } else { 0..copied }));
             pair.start_both();
@@ -764,7 +761,7 @@ fn a_new_leader_reads_a_small_csv_file_that_shares_only_its_header_with_a_remove
         let log = pair.scratch.path().join("orders.csv");
         let write = |numbers: std::ops::Range<usize>| {
             let rows: String = numbers.map(|n| format!("{n},{}\n", "x".repeat(40))).collect();
-            std::fs::write(&log, format!("n,padding\n{rows}")).expect("written");
+            write_file(&log, format!("n,padding\n{rows}"));
         };
         let rotate = || std::fs::rename(&log, log.with_extension("csv.1")).expect("rotated");
         write(0..100);
@@ -788,7 +785,7 @@ fn a_leader_that_lacks_a_file_of_a_pattern_says_so_and_the_next_one_waits_for_it
     within("two new leaders lack a file", || {
         let mut pair = Pair::plain();
         let log = pair.scratch.path().join("orders-1.log");
-        std::fs::write(&log, lines(0..100)).expect("written");
+        write_file(&log, lines(0..100));
         let pattern = pair.scratch.path().join("orders-*.log");
         pair.follow(&pattern);
         pair.data(B, "orders", 100);
@@ -846,8 +843,8 @@ fn servers_of_a_cluster_start_stop_and_are_dropped_inside_a_runtime() {
     within("servers of a cluster start, stop and are dropped inside a runtime", || {
         let scratch = new_directory();
         tokio::runtime::Builder::new_current_thread().build().expect("a runtime").block_on(async {
-            let (first, gossip) = start(scratch.path(), "a", None);
-            let (second, _) = start(scratch.path(), "b", Some(gossip));
+            let (first, gossip) = start(&scratch, "a", None);
+            let (second, _) = start(&scratch, "b", Some(gossip));
             wait(second.address(), |cluster| cluster["members"].as_array().is_some_and(|all| all.len() == 2));
             first.stop_async(Duration::from_secs(60)).await.expect("stopped");
             drop(second);
@@ -901,9 +898,9 @@ fn scopes_and_tickets_apply_on_every_server_and_after_a_failover() {
 fn conditions_and_attributes_work_through_a_standby_and_after_a_failover() {
     within("conditions survive a failover", || {
         let scratch = new_directory();
-        let (first, gossip) = start(scratch.path(), "a", None);
-        let (second, _) = start(scratch.path(), "b", Some(gossip));
-        let _third = start(scratch.path(), "c", Some(gossip));
+        let (first, gossip) = start(&scratch, "a", None);
+        let (second, _) = start(&scratch, "b", Some(gossip));
+        let _third = start(&scratch, "c", Some(gossip));
         let (a, b) = (first.address(), second.address());
         let definition = r#"{"name": "orders", "consistency": "quorum", "flow": "< journal -> replicate >"}"#;
         until("the pipeline is created", || call(a, "POST /api/v1/disruptor", &[], definition).status < 300);
@@ -923,9 +920,9 @@ fn conditions_and_attributes_work_through_a_standby_and_after_a_failover() {
 
         first.stop(Duration::from_secs(30)).expect("stopped");
         promote_among_three(b, "b", b);
-        assert_eq!(post("key=a&expect=none", &event).expect(200).json()["duplicate"], true);
+        assert_eq!(post("key=a&expect=none", &event).ok_json()["duplicate"], true);
         assert_eq!(post("key=a&expect=none", &[]).expect(412).json()["actual"], 0);
-        assert_eq!(post("key=a&expect=0", &[]).expect(200).json()["sequence"], 2);
+        assert_eq!(post("key=a&expect=0", &[]).ok_json()["sequence"], 2);
         assert_eq!(read().lines().len(), 2);
     });
 }

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::channel;
 
 use disruptor_server::Server;
-use testkit::{LONG, http, within};
+use testkit::{LONG, http, within, write_file};
 
 /// Reads a request, answers it, and returns its head and body.
 fn serve(mut connection: TcpStream) -> (String, Vec<u8>) {
@@ -36,11 +36,10 @@ fn requests_and_events_reach_the_collector_with_their_trace() {
         });
         let scratch = tempfile::tempdir().expect("a directory");
         let config = scratch.path().join("server.toml");
-        std::fs::write(
+        write_file(
             &config,
             "[[pipelines]]\nname = \"orders\"\nflow = \"< journal -> check >\"\nstages.check = { filter = \".a > 1\" }\n",
-        )
-        .expect("written");
+        );
         let server = Server::builder()
             .bind("127.0.0.1:0")
             .data(scratch.path().join("data"))

@@ -10,9 +10,9 @@ use disruptor_engine::{
     Agent, AgentOptions, AgentState, AlertLimits, AlertReason, BoxError, Consumer, Context, Control, Engine,
     EngineBuilder, Error, Options, Retention, Sequence, Stream,
 };
-use testkit::{LONG, until, within};
+use testkit::{LONG, Locked, until, within};
 
-use crate::common::{join, receive, reporter, scratch, tiny_segments};
+use crate::common::{Committing, Opening, join, receive, reporter, scratch, tiny_segments};
 
 fn engine() -> EngineBuilder<u64> {
     Engine::builder()
@@ -34,7 +34,7 @@ fn agents_get_the_messages_that_they_accept_in_order() {
         let mut engine = engine()
             .agent(all)
             .agent(odd.accepts(|n| n % 2 == 1))
-            .durable(scratch.path())
+            .durable(&scratch)
             .start()
             .expect("started");
         publish(&engine, 0..100);
@@ -55,20 +55,20 @@ fn workers_share_the_messages_and_keep_those_of_a_key_together() {
             let (seen, done) = (Arc::clone(&seen), done.clone());
             AgentOptions::stateless(name, move |number: &u64, _| {
                 let worker = std::thread::current().name().expect("named").to_owned();
-                seen.lock().expect("no panic").push((worker, *number));
+                seen.locked().push((worker, *number));
                 Ok(done.send(*number)?)
             })
         };
         let mut engine = engine()
             .agent(agent("turns").workers(3))
             .agent(agent("keys").workers_by_key(4, |number| number % 10))
-            .durable(scratch.path())
+            .durable(&scratch)
             .start()
             .expect("started");
         publish(&engine, 0..200);
         receive(&last, 400);
         engine.stop(LONG).expect("nobody is busy");
-        let seen = seen.lock().expect("no panic");
+        let seen = seen.locked();
         for number in 0..200 {
             let workers: Vec<_> =
                 seen.iter().filter(|(_, n)| *n == number).map(|(worker, _)| worker).collect();
@@ -127,7 +127,7 @@ fn an_agent_that_fails_gets_its_state_back_and_the_others_go_on() {
             let make = move || Sum { sum: 0, failures: Arc::clone(&failures), report: report.clone() };
             let sum = AgentOptions::new("sum", make).messages_per_snapshot(16);
             let engine = other.into_iter().fold(engine().agent(sum), EngineBuilder::agent);
-            (engine.durable(scratch.path()).start().expect("started"), sums)
+            (engine.durable(&scratch).start().expect("started"), sums)
         };
         let (mut engine, sums) = start(Some(other));
         publish(&engine, 1..=60);
@@ -162,12 +162,8 @@ fn a_message_that_always_fails_becomes_a_dead_letter_that_later_agents_do_not_ge
         });
         let (book, booked) = reporter("book");
         let check = check.attempts(3).pauses(Duration::from_millis(1), Duration::from_millis(2));
-        let mut engine = engine()
-            .agent(book.after("check"))
-            .agent(check)
-            .durable(scratch.path())
-            .start()
-            .expect("started");
+        let mut engine =
+            engine().agent(book.after("check")).agent(check).durable(&scratch).start().expect("started");
         publish(&engine, 0..10);
         assert_eq!(receive(&booked, 9), [0, 1, 2, 3, 4, 6, 7, 8, 9]);
         assert_eq!(attempts.load(Ordering::Relaxed), 3);
@@ -197,7 +193,7 @@ fn a_message_that_is_repeated_publishes_nothing_twice() {
         });
         let double = double.accepts(|number| *number < 10).pauses(Duration::ZERO, Duration::ZERO);
         let (all, every) = reporter("all");
-        let mut engine = engine().agent(double).agent(all).durable(scratch.path()).start().expect("started");
+        let mut engine = engine().agent(double).agent(all).durable(&scratch).start().expect("started");
         publish(&engine, 1..10);
         let mut seen = receive(&every, 27);
         engine.stop(LONG).expect("nobody is busy");
@@ -217,10 +213,10 @@ fn a_stuck_agent_is_named_and_agents_that_do_not_fit_are_refused() {
         let released = Mutex::new(released);
         let stuck = AgentOptions::stateless("stuck", move |_: &u64, _| {
             begun.send(())?;
-            let _ = released.lock().expect("no panic").recv();
+            let _ = released.locked().recv();
             Ok(())
         });
-        let mut running = engine().agent(stuck).durable(scratch.path().join("a")).start().expect("started");
+        let mut running = engine().agent(stuck).durable(scratch.join("a")).start().expect("started");
         publish(&running, [1]);
         has_begun.recv_timeout(LONG).expect("it begins");
         assert!(running.agents()[0].busy_for.is_some());
@@ -232,7 +228,7 @@ fn a_stuck_agent_is_named_and_agents_that_do_not_fit_are_refused() {
             builder.durable(path).start().expect_err("refused").to_string()
         };
         let agent = |name: &str| reporter(name).0;
-        let path = scratch.path().join("b");
+        let path = scratch.join("b");
         assert!(
             refused(engine().agent(agent("a")).agent(agent("a")), &path)
                 .contains("another agent has this name")
@@ -254,7 +250,7 @@ fn agents_that_are_stuck_or_behind_or_keep_failing_are_reported_once() {
         let (release, released) = channel::<()>();
         let released = Mutex::new(released);
         let stuck = AgentOptions::stateless("stuck", move |_: &u64, _| {
-            let _ = released.lock().expect("no panic").recv();
+            let _ = released.locked().recv();
             Ok(())
         });
         let failing = AgentOptions::stateless("failing", |_: &u64, _| Err("no luck".into()));
@@ -267,7 +263,7 @@ fn agents_that_are_stuck_or_behind_or_keep_failing_are_reported_once() {
             .on_alert(limits, move |alert| {
                 let _ = sender.send((alert.agent.name.clone(), alert.reason, alert.to_string()));
             })
-            .durable(scratch.path())
+            .durable(&scratch)
             .start()
             .expect("started");
         publish(&engine, 0..10);
@@ -306,7 +302,7 @@ fn retention_keeps_the_events_since_a_saved_state() {
             let receipts = (0..count).map(|_| publisher.publish(&[7; 1_000]).expect("published"));
             receipts.last().expect("there are some").wait().expect("committed");
         };
-        let stream = options().open(scratch.path()).expect("opened");
+        let stream = options().opened(&scratch);
         let mut consumer = join(&stream, "total");
         publish(&stream, 200);
         let read = |consumer: &mut Consumer| {
@@ -333,12 +329,12 @@ fn a_paused_agent_stays_paused_after_a_restart_and_misses_nothing() {
         let start = || {
             let ((paused, got), (other, every)) = (reporter("paused"), reporter("other"));
             let agents = engine().agent(paused).agent(other);
-            (agents.durable(scratch.path()).start().expect("started"), got, every)
+            (agents.durable(&scratch).start().expect("started"), got, every)
         };
         let is_paused = |engine: &Engine<u64>| engine.agents()[0].state == AgentState::Paused;
         let (mut engine, got, every) = start();
         publish(&engine, [1]);
-        engine.control("paused", Control::Pause).expect("published").wait().expect("committed");
+        engine.control("paused", Control::Pause).committed();
         publish(&engine, [2]);
         assert_eq!((receive(&got, 1), receive(&every, 2)), (vec![1], vec![1, 2]));
         until("it is paused", || is_paused(&engine));
@@ -347,10 +343,10 @@ fn a_paused_agent_stays_paused_after_a_restart_and_misses_nothing() {
         let (mut engine, got, _every) = start();
         until("it is paused again", || is_paused(&engine));
         publish(&engine, [3]);
-        engine.control("paused", Control::Resume).expect("published").wait().expect("committed");
+        engine.control("paused", Control::Resume).committed();
         publish(&engine, [4]);
         assert_eq!(receive(&got, 3), [2, 3, 4]);
-        engine.control("paused", Control::Drain).expect("published").wait().expect("committed");
+        engine.control("paused", Control::Drain).committed();
         until("it has ended", || engine.agents()[0].state == AgentState::Stopped);
         publish(&engine, [5]);
         engine.stop(LONG).expect("nobody is busy");
@@ -366,8 +362,8 @@ fn a_paused_agent_ends_with_its_stream() {
     within("a paused agent ends with its stream", || {
         let scratch = scratch();
         let (paused, _got) = reporter("paused");
-        let engine = engine().agent(paused).durable(scratch.path()).start().expect("started");
-        engine.control("paused", Control::Pause).expect("published").wait().expect("committed");
+        let engine = engine().agent(paused).durable(&scratch).start().expect("started");
+        engine.control("paused", Control::Pause).committed();
         until("it is paused", || engine.agents()[0].state == AgentState::Paused);
         engine.stream().expect("it is durable").clone().close();
         until("it has ended", || engine.agents()[0].state == AgentState::Stopped);

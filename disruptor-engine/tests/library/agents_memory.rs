@@ -11,9 +11,9 @@ use disruptor_engine::{
     PublishError, WhenFull,
 };
 use disruptor_runtime::wait::Blocking;
-use testkit::{LONG, until, within};
+use testkit::{LONG, Locked, until, within};
 
-use crate::common::{receive, reporter, scratch};
+use crate::common::{Committing, receive, reporter, scratch};
 
 /// An engine with few slots, so that the ring is often full.
 fn engine() -> EngineBuilder<u64> {
@@ -55,7 +55,7 @@ impl Agent<u64> for Moody {
             return Err("moody".into());
         }
         self.sum += number;
-        self.report.lock().expect("no panic").push(*number);
+        self.report.locked().push(*number);
         Ok(())
     }
 
@@ -84,7 +84,7 @@ fn an_agent_in_memory_that_fails_repeats_the_message_and_the_others_see_each_onc
         engine.stop(LONG).expect("nobody is busy");
         let expected: Vec<_> = (1..=300).collect();
         assert_eq!(every.iter().collect::<Vec<_>>(), expected);
-        assert_eq!(*report.lock().expect("no panic"), expected);
+        assert_eq!(*report.locked(), expected);
         let status = engine.agents().remove(0);
         assert_eq!((status.errors, status.restarts, status.dead, status.handled), (100, 100, 0, 300));
         assert_eq!(status.last_error.as_deref(), Some("moody"));
@@ -165,7 +165,7 @@ fn workers_by_load_share_the_messages_and_a_busy_one_gets_no_more() {
         let (own, free) = (Arc::clone(&seen), Arc::clone(&is_free));
         let work = AgentOptions::stateless("work", move |number: &u64, _| {
             let worker = std::thread::current().name().expect("it has one").to_owned();
-            assert!(own.lock().expect("no panic").insert(*number, worker).is_none(), "{number} came twice");
+            assert!(own.locked().insert(*number, worker).is_none(), "{number} came twice");
             // The worker with the first message is busy until the others have handled the rest.
             while *number == 0 && !free.load(Ordering::Relaxed) {
                 std::thread::yield_now();
@@ -174,10 +174,10 @@ fn workers_by_load_share_the_messages_and_a_busy_one_gets_no_more() {
         });
         let mut engine = engine().ring(256).agent(work.workers_by_load(3)).start().expect("started");
         engine.publisher().publish_batch(0..200).expect("published");
-        until("all are handled", || seen.lock().expect("no panic").len() == 200);
+        until("all are handled", || seen.locked().len() == 200);
         is_free.store(true, Ordering::Relaxed);
         engine.stop(LONG).expect("nobody is busy");
-        let seen = seen.lock().expect("no panic");
+        let seen = seen.locked();
         let busy = &seen[&0];
         assert_eq!(seen.values().filter(|worker| *worker == busy).count(), 1, "{seen:?}");
     });
@@ -277,7 +277,7 @@ fn order_behind_backlog(
             (0..2).for_each(|_| _ = held.wait());
             return Ok(());
         }
-        let mut seen = seen.lock().expect("nothing panics");
+        let mut seen = seen.locked();
         let earlier = seen.iter().filter(|it| *it == number).count();
         seen.push(*number);
         if fails(*number, earlier) { Err("not now".into()) } else { Ok(()) }
@@ -292,7 +292,7 @@ fn order_behind_backlog(
     gate.wait();
     engine.stop(LONG).expect("nobody is busy");
     assert!(in_ring_order.iter().collect::<Vec<_>>().is_sorted(), "other agents keep the order");
-    attempts.lock().expect("nothing panics").clone()
+    attempts.locked().clone()
 }
 
 fn publish_both(engine: &Engine<u64>, normal: std::ops::Range<u64>, urgent: std::ops::Range<u64>) {
@@ -364,14 +364,14 @@ fn control_messages_take_effect_between_two_messages() {
             .expect("started");
         let mut publisher = engine.publisher();
         let _ = publisher.publish(1).expect("published");
-        engine.control("first", Control::Pause).expect("published").wait().expect("in memory");
+        engine.control("first", Control::Pause).committed();
         let _ = publisher.publish(2).expect("published");
         until("it is paused", || engine.agents()[0].state == AgentState::Paused);
         assert_eq!(report.try_iter().collect::<Vec<_>>(), [1]);
-        engine.control("first", Control::Resume).expect("published").wait().expect("in memory");
+        engine.control("first", Control::Resume).committed();
         assert_eq!(receive(&report, 1), [2]);
         assert_eq!(made.load(Ordering::Relaxed), 1);
-        engine.control("first", Control::Reload).expect("published").wait().expect("in memory");
+        engine.control("first", Control::Reload).committed();
         let _ = publisher.publish(3).expect("published");
         assert_eq!(receive(&report, 1), [3]);
         assert_eq!(made.load(Ordering::Relaxed), 2);
@@ -380,7 +380,7 @@ fn control_messages_take_effect_between_two_messages() {
         );
         let unknown = engine.control("fisrt", Control::Pause).expect_err("there is none").to_string();
         assert_eq!(unknown, "there is no agent `fisrt`: the agents are first, later");
-        engine.control("later", Control::Drain).expect("published").wait().expect("in memory");
+        engine.control("later", Control::Drain).committed();
         until("it has ended", || engine.agents()[1].state == AgentState::Stopped);
         let _ = publisher.publish(4).expect("published");
         engine.stop(LONG).expect("nobody is busy");
@@ -411,12 +411,12 @@ fn a_profile_shows_what_an_agent_computes() {
         let engine = engine().agent(AgentOptions::stateless("work", work)).start().expect("started");
         let _ = engine.publisher().publish(1).expect("published");
         let scratch = scratch();
-        let file = scratch.path().join("profile.svg");
+        let file = scratch.join("profile.svg");
         until("the profile has the function", || {
             engine.profile(Duration::from_millis(100), &file).expect("written");
             std::fs::read_to_string(&file).expect("readable").contains("add_up")
         });
-        let nowhere = engine.profile(Duration::ZERO, scratch.path()).expect_err("it is a directory");
+        let nowhere = engine.profile(Duration::ZERO, &scratch).expect_err("it is a directory");
         assert!(nowhere.to_string().starts_with("cannot create"), "{nowhere}");
     });
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_engine::{Agent, AgentOptions, BoxError, Context, Engine, Options};
-use testkit::{LONG, until, within};
+use testkit::{LONG, Locked, until, within};
 
 use crate::common::scratch;
 
@@ -49,7 +49,7 @@ impl Agent<u64> for Totals {
         self.totals[(message % 10) as usize] += message;
         self.chance.strike();
         let worker = std::thread::current().name().expect("it has one").to_owned();
-        self.states.lock().expect("no panic inside").insert(worker, self.totals.clone());
+        self.states.locked().insert(worker, self.totals.clone());
         Ok(())
     }
 
@@ -80,7 +80,7 @@ fn check(seed: u64) {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let all = Arc::clone(&seen);
     let witness = AgentOptions::stateless("witness", move |message: &u64, context| {
-        all.lock().expect("no panic").push((context.sequence(), *message));
+        all.locked().push((context.sequence(), *message));
         Ok(())
     });
     let mut engine = Engine::builder()
@@ -88,7 +88,7 @@ fn check(seed: u64) {
         .agent(totals("all", seed))
         .agent(totals("keys", seed + 1).workers_by_key(3, |message| message % 10))
         .agent(witness)
-        .durable(scratch.path())
+        .durable(&scratch)
         .start()
         .expect("started");
     std::thread::scope(|scope| {
@@ -107,14 +107,14 @@ fn check(seed: u64) {
     });
     engine.stop(LONG).expect("nobody is busy");
 
-    let seen = seen.lock().expect("no panic");
+    let seen = seen.locked();
     assert!(seen.iter().map(|(sequence, _)| *sequence).eq(0..MESSAGES as i64), "seed {seed}: in order, once");
     for first in 0..PUBLISHERS {
         let own = seen.iter().map(|(_, message)| *message).filter(|message| message % PUBLISHERS == first);
         assert!(own.eq((first..MESSAGES).step_by(PUBLISHERS as usize)), "seed {seed}: publisher {first}");
     }
     let expected: Vec<u64> = (0..10).map(|key| (key..MESSAGES).step_by(10).sum()).collect();
-    let states = states.lock().expect("no panic");
+    let states = states.locked();
     assert_eq!(states["all"], expected, "seed {seed}");
     let workers = states.iter().filter(|(worker, _)| worker.starts_with("keys"));
     let sums = workers.fold(vec![0; 10], |sums: Vec<u64>, (_, totals)| {

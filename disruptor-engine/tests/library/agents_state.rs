@@ -12,9 +12,9 @@ use disruptor_engine::{
     Agent, AgentOptions, BoxError, Context, Engine, Error, Options, Retention, Stream, WhenFull,
 };
 use disruptor_journal::{Decode, Encode, Encoder};
-use testkit::{LONG, until, within};
+use testkit::{LONG, Locked, read_file, remove_file, until, within, write_file};
 
-use crate::common::{commit, fresh, join, scratch, tiny_segments};
+use crate::common::{Committing, commit, fresh, join, scratch, tiny_segments};
 
 /// The message type in version `VERSION` of a program. The second version adds the fee.
 #[derive(Debug, Default)]
@@ -47,7 +47,7 @@ struct Ledger<const VERSION: u8>(Deposit<VERSION>, Arc<Mutex<(u8, u8)>>);
 
 impl<const VERSION: u8> Ledger<VERSION> {
     fn show(&self) -> Result<(), BoxError> {
-        *self.1.lock().expect("no panic") = (self.0.amount, self.0.fee);
+        *self.1.locked() = (self.0.amount, self.0.fee);
         Ok(())
     }
 }
@@ -83,7 +83,7 @@ fn run<const VERSION: u8>(
     let mut engine = Engine::builder().agent(ledger).durable(directory).start().expect("started");
     for payload in payloads {
         let mut publisher = engine.stream().expect("it is durable").publisher();
-        publisher.publish(*payload).expect("published").wait().expect("committed");
+        publisher.publish(*payload).committed();
     }
     let mut halted = None;
     until("it is idle or halted", || {
@@ -91,7 +91,7 @@ fn run<const VERSION: u8>(
         halted.is_some() || engine.is_idle()
     });
     engine.stop(LONG).expect("nobody is busy");
-    halted.map_or(Ok(*sums.lock().expect("no panic")), Err)
+    halted.map_or(Ok(*sums.locked()), Err)
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn messages_and_snapshots_gain_a_field() {
         let scratch = scratch();
         assert_eq!(run::<1>(scratch.path(), &[&[1, 10], &[1, 20]], &[]), Ok((30, 0)));
         assert_eq!(run::<2>(scratch.path(), &[&[1, 5], &[2, 40, 3]], &[]), Ok((75, 3)));
-        fs::remove_file(scratch.path().join("consumers/ledger/snapshot")).expect("removed");
+        remove_file(scratch.join("consumers/ledger/snapshot"));
         assert_eq!(run::<2>(scratch.path(), &[], &[]), Ok((75, 3)), "a replay reads both versions");
     });
 }
@@ -114,9 +114,9 @@ fn an_undecodable_message_halts_the_agent_until_it_is_decoded_or_given_up() {
         assert!(error.starts_with("message 1 can't be decoded: unknown version"), "{error}");
         let error = run::<2>(scratch.path(), &[], &[]).expect_err("halted");
         assert!(error.contains("panic: no version") && error.contains("give_up_on(2)"), "{error}");
-        assert!(!scratch.path().join("dead").exists(), "nothing is skipped");
+        assert!(!scratch.join("dead").exists(), "nothing is skipped");
         assert_eq!(run::<2>(scratch.path(), &[], &[2]), Ok((35, 1)));
-        let letters = Stream::open(scratch.path()).expect("opened").dead_letters().expect("opened");
+        let letters = Stream::open(&scratch).expect("opened").dead_letters().expect("opened");
         assert_eq!((letters.len(), letters.get(0, |it| it.event.sequence).expect("read")), (1, Some(2)));
     });
 }
@@ -125,18 +125,18 @@ fn an_undecodable_message_halts_the_agent_until_it_is_decoded_or_given_up() {
 fn a_snapshot_that_cannot_be_loaded_halts_the_agent_until_it_is_moved_away() {
     within("a snapshot that cannot be loaded halts the agent", || {
         let scratch = scratch();
-        let snapshot = scratch.path().join("consumers/ledger/snapshot");
+        let snapshot = scratch.join("consumers/ledger/snapshot");
         assert_eq!(run::<2>(scratch.path(), &[&[1, 10], &[1, 20]], &[]), Ok((30, 0)));
-        let newer = fs::read(&snapshot).expect("readable");
+        let newer = read_file(&snapshot);
         let error = run::<1>(scratch.path(), &[&[1, 5]], &[]).expect_err("halted");
         let way_out = format!("move {} away", snapshot.display());
         assert!(error.contains("before event 2") && error.contains(&way_out), "{error}");
-        assert_eq!(fs::read(&snapshot).expect("readable"), newer, "it isn't overwritten");
+        assert_eq!(read_file(&snapshot), newer, "it isn't overwritten");
         for damaged in [&newer[..newer.len() - 1], &[]] {
-            fs::write(&snapshot, damaged).expect("written");
+            write_file(&snapshot, damaged);
             assert!(run::<2>(scratch.path(), &[], &[]).expect_err("halted").contains(&way_out));
         }
-        fs::remove_file(snapshot).expect("removed");
+        remove_file(snapshot);
         assert_eq!(run::<1>(scratch.path(), &[], &[]), Ok((35, 0)));
     });
 }
@@ -152,7 +152,7 @@ struct Echo {
 impl Agent<u64> for Echo {
     fn handle(&mut self, number: &u64, context: &mut Context<'_, u64>) -> Result<(), BoxError> {
         if let Some(gate) = &self.gate {
-            let _ = gate.lock().expect("no panic").recv();
+            let _ = gate.locked().recv();
         } else if *number < 1_000 {
             context.publish(number + 1_000)?;
             context.publish_at(SystemTime::now() + LONG, number + 2_000)?;
@@ -197,12 +197,12 @@ fn outputs_are_published_once_however_long_the_replay() {
         let scratch = scratch();
         let run = |numbers| {
             let agent = echo("echo", None).0.workers_by_key(2, |number| *number);
-            finish(start(scratch.path(), Options::new().id_window(1), agent), numbers)
+            finish(start(&scratch, Options::new().id_window(1), agent), numbers)
         };
         assert_eq!(run(0..50), 150);
-        fs::remove_file(scratch.path().join("consumers/echo_1/snapshot")).expect("removed");
+        remove_file(scratch.join("consumers/echo_1/snapshot"));
         assert_eq!(run(50..51), 153, "the position is ahead of the state");
-        fs::remove_dir_all(scratch.path().join("consumers/echo_0")).expect("removed");
+        fs::remove_dir_all(scratch.join("consumers/echo_0")).expect("removed");
         assert_eq!(run(51..52), 156, "the outputs are ahead of the position");
     });
 }
@@ -213,10 +213,10 @@ fn without_a_snapshot_and_the_start_of_the_log_an_agent_refuses() {
         let scratch = scratch();
         let options = || tiny_segments().keep(Retention::Size(1));
         for _ in 0..6 {
-            finish(start(scratch.path(), options(), echo("echo", None).0), 1_000..1_500);
+            finish(start(&scratch, options(), echo("echo", None).0), 1_000..1_500);
         }
-        fs::remove_file(scratch.path().join("consumers/echo/snapshot")).expect("removed");
-        let mut engine = start(scratch.path(), options(), echo("echo", None).0);
+        remove_file(scratch.join("consumers/echo/snapshot"));
+        let mut engine = start(&scratch, options(), echo("echo", None).0);
         until("it halts", || engine.agents()[0].halted.is_some());
         let error = engine.agents().remove(0).halted.expect("it has halted");
         assert!(error.contains("needs events 0 to") && error.contains("rename `echo`"), "{error}");
@@ -225,7 +225,7 @@ fn without_a_snapshot_and_the_start_of_the_log_an_agent_refuses() {
         drop(engine);
 
         let (renamed, count) = echo("echo2", None);
-        let engine = start(scratch.path(), options(), renamed);
+        let engine = start(&scratch, options(), renamed);
         until("it is idle", || engine.is_idle());
         let counts = engine.agents()[0].counts;
         assert!(counts.expired > 0);
@@ -239,16 +239,14 @@ fn an_agent_that_outlives_stop_writes_nothing() {
         let scratch = scratch();
         let (release, gate) = channel();
         let (stuck, old_count) = echo("echo", Some(gate));
-        let mut first = start(scratch.path(), Options::new(), stuck);
+        let mut first = start(&scratch, Options::new(), stuck);
         let _ = first.publisher().publish(1_000).expect("published");
         until("it is stuck", || first.agents()[0].message.is_some());
         first.stop(Duration::ZERO).expect_err("it is busy");
         drop(first);
-        assert_eq!(finish(start(scratch.path(), Options::new(), echo("echo", None).0), 1_000..1_009), 10);
-        let files = || {
-            ["snapshot", "position"]
-                .map(|name| fs::read(scratch.path().join("consumers/echo").join(name)).ok())
-        };
+        assert_eq!(finish(start(&scratch, Options::new(), echo("echo", None).0), 1_000..1_009), 10);
+        let files =
+            || ["snapshot", "position"].map(|name| fs::read(scratch.join("consumers/echo").join(name)).ok());
         let before = files();
         drop(release);
         until("the old agent has ended", || Arc::strong_count(&old_count) == 1);
@@ -266,7 +264,7 @@ fn a_consumer_of_a_closed_stream_writes_until_the_directory_has_another_owner() 
     old.next().expect("readable").expect("it is committed");
     old.save_snapshot(b"first").expect("nobody has taken over");
 
-    let stream = Stream::open(scratch.path()).expect("opened");
+    let stream = Stream::open(&scratch).expect("opened");
     for result in [old.save_snapshot(b"late"), old.store(), old.reject("late"), old.give_up("late")] {
         assert!(matches!(result, Err(Error::Fenced)), "{result:?}");
     }
@@ -288,7 +286,7 @@ fn another_division_among_workers_loses_no_message_and_is_refused_with_state() {
                 };
                 AgentOptions::stateless("check", handle).workers(workers).attempts(u32::MAX)
             };
-            let mut engine = start(scratch.path(), Options::new(), check(before, Some(before as u64 - 1)));
+            let mut engine = start(&scratch, Options::new(), check(before, Some(before as u64 - 1)));
             let _ = engine.publisher().publish_batch(0..12).expect("published");
             until("all but one are done", || {
                 engine.agents().iter().filter(|it| it.position < 12).count() == 1
@@ -299,17 +297,16 @@ fn another_division_among_workers_loses_no_message_and_is_refused_with_state() {
             if before == after {
                 changed = changed.workers_by_key(after, |_| 0);
             }
-            let engine = start(scratch.path(), Options::new(), changed);
+            let engine = start(&scratch, Options::new(), changed);
             assert_eq!(engine.stream().expect("it is durable").consumers().len(), after);
             finish(engine, 12..13);
             assert_eq!(handled.try_iter().collect::<BTreeSet<_>>(), (0..13).collect());
         }
-        let scratch = tempfile::tempdir().expect("a directory");
+        let scratch = scratch();
         let agent = |workers| echo("echo", None).0.workers_by_key(workers, |number| *number);
-        finish(start(scratch.path(), Options::new(), agent(2)), 0..5);
+        finish(start(&scratch, Options::new(), agent(2)), 0..5);
         for changed in [agent(3), agent(2).workers(2)] {
-            let error =
-                Engine::builder().agent(changed).durable(scratch.path()).start().expect_err("refused");
+            let error = Engine::builder().agent(changed).durable(&scratch).start().expect_err("refused");
             assert!(error.to_string().contains("divided among 2 workers by `workers_by_key`"), "{error}");
         }
     });
@@ -351,12 +348,12 @@ fn an_agent_without_a_snapshot_at_first_keeps_its_state_and_one_without_load_ign
             let (shown, fails_from) = (Arc::clone(&sum), Arc::clone(&fails_from));
             let make =
                 move || Lazy { sum: None, shown: Arc::clone(&shown), fails_from: Arc::clone(&fails_from) };
-            finish(start(scratch.path(), Options::new(), AgentOptions::new("sum", make)), numbers);
+            finish(start(&scratch, Options::new(), AgentOptions::new("sum", make)), numbers);
             assert_eq!(sum.load(Ordering::Relaxed), expected);
         }
         let (sender, handled) = channel();
         let handle = move |number: &u64, _: &mut Context<'_, u64>| Ok(sender.send(*number)?);
-        finish(start(scratch.path(), Options::new(), AgentOptions::stateless("sum", handle)), 6..7);
+        finish(start(&scratch, Options::new(), AgentOptions::stateless("sum", handle)), 6..7);
         assert_eq!(handled.try_iter().collect::<Vec<_>>(), [6]);
     });
 }
@@ -366,10 +363,10 @@ fn giving_up_in_a_replay_makes_no_dead_letter_of_what_was_passed_on() {
     within("giving up in a replay makes no dead letter", || {
         let scratch = scratch();
         assert_eq!(run::<2>(scratch.path(), &[&[2, 10, 1], &[1, 20]], &[]), Ok((30, 1)));
-        fs::remove_file(scratch.path().join("consumers/ledger/snapshot")).expect("removed");
+        remove_file(scratch.join("consumers/ledger/snapshot"));
         assert!(run::<1>(scratch.path(), &[], &[]).expect_err("halted").contains("give_up_on(0)"));
         assert_eq!(run::<1>(scratch.path(), &[], &[0]), Ok((20, 0)));
-        assert!(!scratch.path().join("dead").exists());
+        assert!(!scratch.join("dead").exists());
     });
 }
 
@@ -377,7 +374,7 @@ fn giving_up_in_a_replay_makes_no_dead_letter_of_what_was_passed_on() {
 fn a_panic_in_a_filter_makes_a_dead_letter_that_the_hook_gets() {
     within("a panic in a filter makes a dead letter", || {
         let scratch = scratch();
-        for engine in [Engine::builder(), Engine::builder().durable(scratch.path())] {
+        for engine in [Engine::builder(), Engine::builder().durable(&scratch)] {
             let (sender, dead) = channel();
             let agent = AgentOptions::stateless("check", |_: &u64, _| Ok(()))
                 .accepts(|number| 6 / (number ^ 2) > 0)
@@ -400,7 +397,7 @@ fn a_full_outbox_is_emptied_before_the_backoff() {
             Ok((0..100_000 * u64::from(*number == 0)).try_for_each(|_| context.publish(1))?)
         });
         let flood = flood.outbox(20, WhenFull::Fail).pauses(LONG, LONG);
-        let engine = start(scratch.path(), Options::new().ring(4), flood);
+        let engine = start(&scratch, Options::new().ring(4), flood);
         let _ = engine.publisher().publish(0).expect("published");
         until("it has failed", || engine.agents()[0].errors > 0);
         let status = engine.agents().remove(0);
@@ -422,7 +419,7 @@ fn agents_run_on_a_stream_that_is_already_open() {
         assert!(matches!(ordered.start(), Err(Error::Agent { agent, .. }) if agent == "b"));
         let mut engine = Engine::builder().agent(agent("a")).on(stream.clone()).start().expect("started");
         let publish = || stream.publisher().publish(disruptor_engine::Message::new(&[1, 50]));
-        publish().expect("published").wait().expect("committed");
+        publish().committed();
         assert_eq!(amounts.recv(), Ok(50));
         engine.stop(LONG).expect("stopped");
         drop(engine);
@@ -439,13 +436,13 @@ fn a_snapshot_with_a_damaged_sequence_is_reported_and_rolls_nothing_back() {
     billing.done().expect("handled");
     billing.save_snapshot(b"one event").expect("saved");
     drop((billing, stream));
-    let snapshot = scratch.path().join("consumers/billing/snapshot");
-    let mut bytes = fs::read(&snapshot).expect("readable");
+    let snapshot = scratch.join("consumers/billing/snapshot");
+    let mut bytes = read_file(&snapshot);
     // The sequence follows a checksum of four bytes, so this raises it by 256.
     bytes[5] ^= 1;
-    fs::write(&snapshot, bytes).expect("written");
+    write_file(&snapshot, bytes);
 
-    let stream = Stream::open(scratch.path()).expect("opened");
+    let stream = Stream::open(&scratch).expect("opened");
     assert!(stream.rolled_back().is_empty());
     assert_eq!(stream.damage().map(|damage| damage.path), Some(snapshot));
     let mut billing = join(&stream, "billing");
@@ -460,7 +457,7 @@ fn a_worker_by_load_keeps_its_failed_message_while_its_position_is_stored() {
         let (sender, handled) = channel();
         let attempted = Mutex::new(BTreeSet::new());
         let work = AgentOptions::stateless("work", move |number: &u64, _| {
-            if attempted.lock().expect("no panic").insert(*number) {
+            if attempted.locked().insert(*number) {
                 return Err("the first attempt".into());
             }
             Ok(sender.send(*number)?)
@@ -468,7 +465,7 @@ fn a_worker_by_load_keeps_its_failed_message_while_its_position_is_stored() {
         // The position becomes due during each backoff.
         let interval = Duration::from_millis(20);
         let work = work.workers_by_load(2).pauses(2 * interval, 2 * interval);
-        finish(start(scratch.path(), Options::new().position_interval(interval), work), 0..12);
+        finish(start(&scratch, Options::new().position_interval(interval), work), 0..12);
         let mut handled: Vec<_> = handled.try_iter().collect();
         handled.sort_unstable();
         assert_eq!(handled, (0..12).collect::<Vec<_>>());
@@ -484,8 +481,8 @@ fn a_worker_by_load_that_turns_out_to_have_state_halts() {
             let make = move || Lazy { sum: None, shown: Arc::default(), fails_from: Arc::clone(&fails_from) };
             AgentOptions::new("sum", make).workers_by_load(2)
         };
-        finish(start(scratch.path(), Options::new(), agent()), 1..5);
-        let mut engine = start(scratch.path(), Options::new(), agent());
+        finish(start(&scratch, Options::new(), agent()), 1..5);
+        let mut engine = start(&scratch, Options::new(), agent());
         let halted = || engine.agents().into_iter().find_map(|worker| worker.halted);
         until("it halts", || halted().is_some_and(|error| error.contains("instead of `workers_by_load`")));
         engine.stop(LONG).expect("nobody is busy");

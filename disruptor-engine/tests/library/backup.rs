@@ -8,7 +8,7 @@ use disruptor_engine::replica::{Batch, Source};
 use disruptor_engine::{ConsumeError, Message, Options, Retention, Start, Stream};
 use testkit::{LONG, until, within};
 
-use crate::common::{join, oldest, scratch};
+use crate::common::{Committing, Opening, join, oldest, scratch};
 
 const ORDER: &str = "< sum -> audit >";
 
@@ -16,7 +16,7 @@ const ORDER: &str = "< sum -> audit >";
 fn a_copy_under_load_is_a_prefix_with_matching_positions_snapshots_and_dead_letters() {
     within("copies under load", || {
         let scratch = scratch();
-        let open = |name: &str| Options::new().order(ORDER).open(scratch.path().join(name)).expect("opened");
+        let open = |name: &str| Options::new().order(ORDER).opened(scratch.join(name));
         let stream = open("live");
         let [mut sum, mut audit] = ["sum", "audit"].map(|it| join(&stream, it));
         let mut publisher = stream.publisher();
@@ -42,7 +42,7 @@ fn a_copy_under_load_is_a_prefix_with_matching_positions_snapshots_and_dead_lett
             let copies = ["a", "b", "c", "d"].map(|name| {
                 let before = stream.committed();
                 until("more events", || stream.committed() > before + 60);
-                (name, stream.committed(), stream.back_up(scratch.path().join(name)))
+                (name, stream.committed(), stream.back_up(scratch.join(name)))
             });
             stream.clone().close();
             copies
@@ -78,20 +78,20 @@ fn a_copy_under_load_is_a_prefix_with_matching_positions_snapshots_and_dead_lett
 fn timers_survive_even_if_retention_has_removed_their_events() {
     let scratch = scratch();
     let options = Options::new().keep(Retention::Age(Duration::from_millis(1)));
-    let stream = options.open(scratch.path().join("live")).expect("opened");
+    let stream = options.opened(scratch.join("live"));
     let (mut publisher, later) = (stream.publisher(), SystemTime::now() + 100 * LONG);
-    publisher.publish_at(later, "removed").expect("published").wait().expect("committed");
+    publisher.publish_at(later, "removed").committed();
     // The timer file is rewritten when a timer fires. Retention can then remove the timers' events.
-    publisher.publish_at(SystemTime::now(), "fired").expect("published").wait().expect("committed");
+    publisher.publish_at(SystemTime::now(), "fired").committed();
     until("the events expire", || oldest(&stream) == 3);
     let gone = Events::of(&stream, 0..3).read(&mut Batch::default(), 1);
     assert!(matches!(gone, Err(ConsumeError::Gone { first: 3, .. })), "{gone:?}");
     stream.position("hold", 3).expect("a position");
-    publisher.publish_at(later, "retained").expect("published").wait().expect("committed");
+    publisher.publish_at(later, "retained").committed();
 
-    stream.back_up(scratch.path().join("copy")).expect("copied");
+    stream.back_up(scratch.join("copy")).expect("copied");
     let copy = Options::new().keep(Retention::Age(Duration::from_millis(1)));
-    let copy = copy.open(scratch.path().join("copy")).expect("opened");
+    let copy = copy.opened(scratch.join("copy"));
     assert_eq!((oldest(&copy), copy.committed()), (3, 4));
     copy.remove_consumer("hold").expect("removed");
     until("the copy's events expire", || oldest(&copy) == 4);
@@ -102,7 +102,7 @@ fn timers_survive_even_if_retention_has_removed_their_events() {
 #[test]
 fn uncommitted_events_are_left_out_and_an_existing_directory_is_never_touched() {
     let scratch = scratch();
-    let stream = Options::new().commit_after("replicate").open(scratch.path().join("live")).expect("opened");
+    let stream = Options::new().commit_after("replicate").opened(scratch.join("live"));
     let mut source = Source::new(&stream, "replicate").expect("a source");
     let _receipt =
         stream.publisher().publish_batch(["committed", "uncommitted"].map(Message::new)).expect("published");
@@ -110,10 +110,10 @@ fn uncommitted_events_are_left_out_and_an_existing_directory_is_never_touched() 
     source.confirm(1).expect("confirmed");
     assert_eq!(State::of(&stream).expect("a state").count(), 0, "the replication's position isn't copied");
 
-    let path = scratch.path().join("copy");
+    let path = scratch.join("copy");
     stream.back_up(&path).expect("copied");
     source.confirm(2).expect("confirmed");
     assert!(stream.back_up(&path).expect_err("it exists").to_string().contains("exists"));
     assert_eq!(Stream::open(&path).expect("opened").committed(), 1);
-    assert_eq!(std::fs::read_dir(scratch.path()).expect("listed").count(), 2);
+    assert_eq!(std::fs::read_dir(&scratch).expect("listed").count(), 2);
 }

@@ -1,22 +1,21 @@
 //! Set-up that the tests of several modules share.
 
+use std::fmt::Debug;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
 
 use disruptor_engine::replica::{Batch, Replica, Source};
-use disruptor_engine::{AgentOptions, Consumer, Context, Message, Options, Sequence, Start, Stream};
-use tempfile::TempDir;
+use disruptor_engine::{AgentOptions, Consumer, Context, Message, Options, Receipt, Sequence, Start, Stream};
 use testkit::LONG;
 
-pub(crate) fn scratch() -> TempDir {
-    tempfile::tempdir().expect("a directory")
-}
+pub(crate) use crate::scratch::{Scratch, new_directory as scratch};
 
 /// Opens a stream in a new directory.
 #[track_caller]
-pub(crate) fn fresh(options: Options) -> (TempDir, Stream) {
+pub(crate) fn fresh(options: Options) -> (Scratch, Stream) {
     let scratch = scratch();
-    let stream = options.open(scratch.path()).expect("opened");
+    let stream = options.opened(&scratch);
     (scratch, stream)
 }
 
@@ -28,7 +27,7 @@ pub(crate) fn tiny_segments() -> Options {
 /// Publishes a message, and waits for its commit.
 #[track_caller]
 pub(crate) fn commit<'a>(stream: &Stream, message: impl Into<Message<'a>>) -> Sequence {
-    stream.publisher().publish(message).expect("published").wait().expect("committed")
+    stream.publisher().publish(message).committed()
 }
 
 /// An agent that sends each message to the returned receiver.
@@ -87,4 +86,28 @@ pub(crate) fn forward(source: &mut Source, replica: &mut Replica) {
     let mut batch = Batch::default();
     source.read(&mut batch, usize::MAX).expect("read");
     replica.append(&batch).expect("appended");
+}
+
+pub(crate) trait Opening {
+    /// Opens a stream, or fails the test.
+    fn opened(self, directory: impl AsRef<Path>) -> Stream;
+}
+
+impl Opening for Options {
+    #[track_caller]
+    fn opened(self, directory: impl AsRef<Path>) -> Stream {
+        self.open(directory.as_ref()).expect("opened")
+    }
+}
+
+pub(crate) trait Committing {
+    /// Waits for the commit of a publication, which must succeed.
+    fn committed(self) -> Sequence;
+}
+
+impl<E: Debug> Committing for Result<Receipt, E> {
+    #[track_caller]
+    fn committed(self) -> Sequence {
+        self.expect("published").wait().expect("committed")
+    }
 }

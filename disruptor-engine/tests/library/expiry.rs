@@ -3,16 +3,16 @@
 use std::time::{Duration, SystemTime};
 
 use disruptor_engine::{Message, Options, Retention, Stream};
-use testkit::until;
+use testkit::{read_file, until, write_file};
 
-use crate::common::{commit, fresh, join, oldest, scratch, tiny_segments};
+use crate::common::{Committing, Opening, commit, fresh, join, oldest, scratch, tiny_segments};
 
 #[test]
 fn events_of_a_quiet_stream_expire_once_they_are_handled() {
     let scratch = scratch();
     let options = Options::new().keep(Retention::Age(Duration::from_millis(1)));
     for sequence in 0..3 {
-        let stream = options.clone().open(scratch.path()).expect("opened");
+        let stream = options.clone().opened(&scratch);
         let mut consumer = join(&stream, "audit");
         consumer.store().expect("stored");
         assert_eq!(commit(&stream, "visit"), sequence);
@@ -27,8 +27,7 @@ fn events_of_a_quiet_stream_expire_once_they_are_handled() {
 fn an_event_is_as_old_as_its_own_time_also_in_a_copy() {
     const DAY: Duration = Duration::from_secs(86_400);
     let scratch = scratch();
-    let open =
-        |name, retention| Options::new().keep(retention).open(scratch.path().join(name)).expect("opened");
+    let open = |name, retention| Options::new().keep(retention).opened(scratch.join(name));
     // Retention runs at least when a stream opens.
     let expect_first = |name, days: u32, first| {
         until("old events expire", || {
@@ -41,7 +40,7 @@ fn an_event_is_as_old_as_its_own_time_also_in_a_copy() {
     for event in events {
         commit(&stream, event);
     }
-    stream.back_up(scratch.path().join("copy")).expect("copied");
+    stream.back_up(scratch.join("copy")).expect("copied");
     drop(stream);
     for name in ["live", "copy"] {
         expect_first(name, 70, 1);
@@ -68,17 +67,15 @@ fn an_idle_stream_erases_cut_files_and_reasons_once_they_have_expired() {
         ("journal/2.cut", now + HOUR),
     ];
     let [segment, state, young] = files.map(|(name, time)| {
-        let path = scratch.path().join(name);
+        let path = scratch.join(name);
         std::fs::File::create(&path).and_then(|file| file.set_modified(time)).expect("created");
         path
     });
 
     let policy = disruptor_engine::IdlePolicy::new(Duration::from_millis(1)).expect("a thread");
     let options = Options::new().keep(Retention::Age(Duration::from_millis(200))).idle(policy);
-    let _stream = options.open(scratch.path()).expect("opened");
-    until("the erasure", || {
-        !segment.exists() && !state.exists() && !testkit::has_text(scratch.path(), "Anna")
-    });
+    let _stream = options.opened(&scratch);
+    until("the erasure", || !segment.exists() && !state.exists() && !testkit::has_text(&scratch, "Anna"));
     assert!(young.exists());
 }
 
@@ -88,7 +85,7 @@ fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs()
     let options = || tiny_segments().keep(Retention::Size(1));
     // The sizes vary, so that in some rounds the last segment is full when the stream starts.
     for round in 0..60 {
-        let stream = options().open(scratch.path()).expect("opened");
+        let stream = options().opened(&scratch);
         stream.position("behind", 0).expect("a position");
         assert_eq!(oldest(&stream), 0, "round {round}");
         commit(&stream, &*"x".repeat(3_000 + round * 13));
@@ -98,23 +95,23 @@ fn opening_a_stream_with_a_full_segment_keeps_the_events_that_a_consumer_needs()
 #[test]
 fn an_outdated_file_of_timers_is_rewritten_without_a_new_event() {
     let scratch = scratch();
-    let open = |retention| Options::new().keep(retention).open(scratch.path()).expect("opened");
-    let timers = scratch.path().join("timers");
+    let open = |retention| Options::new().keep(retention).opened(&scratch);
+    let timers = scratch.join("timers");
     let stream = open(Retention::All);
     let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
-    stream.publisher().publish_at(tomorrow, "wake me").expect("published").wait().expect("committed");
+    stream.publisher().publish_at(tomorrow, "wake me").committed();
     drop(stream);
-    let outdated = std::fs::read(&timers).expect("closing saves the timers");
+    let outdated = read_file(&timers);
     let stream = open(Retention::All);
     commit(&stream, "visit");
     drop(stream);
     // A killed process leaves the file as it was.
-    std::fs::write(&timers, outdated).expect("written");
+    write_file(&timers, outdated);
 
     drop(open(Retention::All));
     let stream = open(Retention::Age(Duration::from_millis(1)));
     until("the events to expire", || oldest(&stream) == 2);
-    assert!(std::fs::read(&timers).expect("readable").ends_with(b"wake me"));
+    assert!(read_file(&timers).ends_with(b"wake me"));
 }
 
 #[test]
@@ -123,7 +120,7 @@ fn ids_that_fill_their_budget_give_way_once_retention_has_removed_their_events()
     let account = disruptor_engine::memory::Budget::new(16 << 20).account("orders");
     let options = Options::new().ring(64).memory(account).keep(Retention::Age(Duration::from_millis(1)));
     // With an index, the ids would move to the disk.
-    let stream = options.id_time(Duration::ZERO).open(scratch.path()).expect("opened");
+    let stream = options.id_time(Duration::ZERO).opened(&scratch);
     let (hold, mut publisher) = (stream.position("hold", 0).expect("a position"), stream.publisher());
     let mut publish =
         |number: u32| publisher.publish(Message::new("").id(&format!("{number:0>50000}"))).map(drop);
@@ -137,11 +134,11 @@ fn ids_that_fill_their_budget_give_way_once_retention_has_removed_their_events()
 fn a_hold_keeps_the_events_whose_ids_are_in_the_window() {
     let scratch = scratch();
     let options = tiny_segments().keep(Retention::Size(1));
-    let stream = options.id_window(40).open(scratch.path()).expect("opened");
+    let stream = options.id_window(40).opened(&scratch);
     let mut publisher = stream.publisher();
     publisher.hold_retention(Duration::from_secs(3600));
     for _ in 0..100 {
-        publisher.publish(&*"x".repeat(3_000)).expect("published").wait().expect("committed");
+        publisher.publish(&*"x".repeat(3_000)).committed();
     }
     let first = || oldest(&stream);
     until("the events outside the window to be removed", || first() > 50);
@@ -153,12 +150,12 @@ fn a_running_stream_saves_the_kept_ids_of_the_events_that_it_removes() {
     let scratch = scratch();
     let options = Options::new().keep_ids("route/").keep(Retention::Age(Duration::from_millis(1)));
     let message = Message::new("").id("route/a");
-    let stream = options.clone().open(scratch.path()).expect("opened");
+    let stream = options.clone().opened(&scratch);
     commit(&stream, message);
     until("the event to expire", || oldest(&stream) == 1);
     until("its id to be saved", || stream.note("_ids-0").expect("readable").is_some());
     drop(stream);
-    let stream = options.open(scratch.path()).expect("opened");
+    let stream = options.opened(&scratch);
     assert_eq!(commit(&stream, message), 0);
 }
 
@@ -169,11 +166,11 @@ fn a_stream_that_closes_right_after_it_has_removed_events_saves_their_kept_ids()
     let options = options.keep_ids("route/").keep(Retention::Size(1));
     // In the second round, every event is a duplicate.
     for _ in 0..2 {
-        let stream = options.clone().open(scratch.path()).expect("opened");
+        let stream = options.clone().opened(&scratch);
         for sequence in 0..40 {
             let id = format!("route/{sequence}");
             let published = stream.publisher().publish(Message::new(&[7; 3_000]).id(&id));
-            assert_eq!(published.expect("published").wait().expect("committed"), sequence);
+            assert_eq!(published.committed(), sequence);
         }
         until("events to be removed", || oldest(&stream) > 0);
     }
@@ -184,7 +181,7 @@ fn kept_ids_outlive_their_events_until_they_leave_the_window() {
     let scratch = scratch();
     let open = |retention| {
         let options = Options::new().id_window(10).keep_ids("route/").keep(retention);
-        options.open(scratch.path()).expect("opened")
+        options.opened(&scratch)
     };
     let publish = |stream: &Stream, id: &str| commit(stream, Message::new("").id(id));
     let short = Retention::Age(Duration::from_millis(1));

@@ -12,7 +12,7 @@ use testkit::until;
 
 use self::small_disk::SmallDisk;
 
-use crate::common::{commit, oldest, scratch, tiny_segments};
+use crate::common::{Opening, commit, oldest, scratch, tiny_segments};
 
 fn store(stream: &Stream, bytes: usize) -> bool {
     stream.publisher().publish(&vec![7; bytes][..]).is_ok_and(|receipt| receipt.wait().is_ok())
@@ -25,7 +25,7 @@ fn retention_frees_a_full_disk_once_the_backlog_is_handled() {
     for retention in [Retention::Age(Duration::from_millis(1)), Retention::Size(1 << 20)] {
         for (goes_idle, restarts) in [(false, false), (false, true), (true, false), (true, true)] {
             let scratch = scratch();
-            let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 12 << 20) else { return };
+            let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 12 << 20) else { return };
             let options = Options::new().ring(64).keep(retention);
             let options = if goes_idle { options.idle(idle.clone()) } else { options };
             let open = || options.clone().open(disk.0.join("orders")).expect("it opens without space");
@@ -56,9 +56,9 @@ fn retention_frees_a_full_disk_once_the_backlog_is_handled() {
 fn a_segment_that_has_all_expired_events_makes_way_on_a_full_disk() {
     let scratch = scratch();
     // There is room for the first segment, but not for a second.
-    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 400 << 10) else { return };
+    let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 400 << 10) else { return };
     let options = Options::new().ring(64).keep(Retention::Age(Duration::from_millis(1)));
-    let stream = options.open(disk.0.join("orders")).expect("opened");
+    let stream = options.opened(disk.0.join("orders"));
     let position = stream.position("billing", 0).expect("stored");
     while store(&stream, 50_000) {}
     let committed = stream.committed();
@@ -71,8 +71,8 @@ fn a_segment_that_has_all_expired_events_makes_way_on_a_full_disk() {
 #[test]
 fn a_segment_that_exceeds_a_lowered_limit_makes_way_on_a_full_disk() {
     let scratch = scratch();
-    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 7 << 20) else { return };
-    let open = |retention| Options::new().ring(64).keep(retention).open(&disk.0).expect("opened");
+    let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 7 << 20) else { return };
+    let open = |retention| Options::new().ring(64).keep(retention).opened(&disk.0);
     let stream = open(Retention::All);
     while store(&stream, 200_000) {}
     drop(stream);
@@ -84,8 +84,8 @@ fn a_segment_that_exceeds_a_lowered_limit_makes_way_on_a_full_disk() {
 #[test]
 fn a_group_goes_on_while_its_dead_letters_have_no_room() {
     let scratch = scratch();
-    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 4 << 20) else { return };
-    let stream = Options::new().ring(64).open(&disk.0).expect("opened");
+    let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 4 << 20) else { return };
+    let stream = Options::new().ring(64).opened(&disk.0);
     assert!(store(&stream, 900_000) && store(&stream, 1) && store(&stream, 1));
     let options = GroupOptions::default().ack_wait(Duration::from_secs(3600));
     let group = stream.create_group("work", &options, Start::First).expect("created");
@@ -104,10 +104,10 @@ fn a_group_goes_on_while_its_dead_letters_have_no_room() {
 fn options_that_would_make_the_journal_fail_later_are_caught_first() {
     let scratch = scratch();
     let idle = IdlePolicy::new(Duration::MAX).expect("started");
-    let refused = Options::new().ring(1000).idle(idle).open(scratch.path()).expect_err("no power of two");
+    let refused = Options::new().ring(1000).idle(idle).open(&scratch).expect_err("no power of two");
     assert!(refused.to_string().contains("cannot have 1000 slots"), "{refused}");
 
-    let stream = Options::new().segment_size(16 << 10).open(scratch.path()).expect("opened");
+    let stream = Options::new().segment_size(16 << 10).opened(&scratch);
     let refused = stream.publisher().publish(&[7; 16 << 10]).expect_err("it fits into no segment");
     let PublishError::TooLarge { bytes, most } = refused else { panic!("{refused}") };
     assert!(store(&stream, most - (bytes - (16 << 10))));
@@ -124,14 +124,14 @@ fn mount_nearly_full(at: &Path) -> Option<SmallDisk> {
 #[test]
 fn kept_ids_leave_the_reserve_alone_and_are_saved_once_there_is_room() {
     let scratch = scratch();
-    let Some(disk) = mount_nearly_full(&scratch.path().join("disk")) else { return };
+    let Some(disk) = mount_nearly_full(&scratch.join("disk")) else { return };
     let options = tiny_segments().keep_ids("route/");
-    let stream = options.clone().open(disk.0.join("orders")).expect("opened");
+    let stream = options.clone().opened(disk.0.join("orders"));
     commit(&stream, Message::new("").id("route/a"));
     drop(stream);
 
     let options = options.keep(Retention::Age(Duration::from_millis(1)));
-    let stream = options.open(disk.0.join("orders")).expect("opened");
+    let stream = options.opened(disk.0.join("orders"));
     assert_eq!(stream.note("_ids-0").expect("readable"), None);
     disk.resize(64 << 20);
     until("the id to be saved", || stream.note("_ids-0").expect("readable").is_some());
@@ -140,9 +140,9 @@ fn kept_ids_leave_the_reserve_alone_and_are_saved_once_there_is_room() {
 #[test]
 fn a_standby_spends_its_reserve_on_other_notes_than_kept_ids() {
     let scratch = scratch();
-    let Some(disk) = mount_nearly_full(&scratch.path().join("disk")) else { return };
+    let Some(disk) = mount_nearly_full(&scratch.join("disk")) else { return };
     let options = tiny_segments();
-    let stream = options.standby().open(disk.0.join("orders")).expect("opened");
+    let stream = options.standby().opened(disk.0.join("orders"));
     let replica = Replica::new(&stream).expect("a standby");
     let is_stored = |note: &str| {
         let state = SavedState { consumer: format!("_note-{note}"), next: 0, bytes: vec![0; 12] };

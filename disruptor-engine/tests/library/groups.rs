@@ -13,9 +13,9 @@ use disruptor_engine::{
     Stream,
 };
 use disruptor_journal::tools::Truncation;
-use testkit::{LONG, until, within};
+use testkit::{LONG, Locked, until, within, write_file};
 
-use crate::common::{forward, fresh, join, link, oldest, scratch};
+use crate::common::{Committing, Opening, forward, fresh, join, link, oldest, scratch};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const AT_ONCE: Duration = Duration::from_millis(1);
@@ -72,10 +72,10 @@ fn letters(stream: &Stream) -> Vec<(Sequence, String)> {
 #[test]
 fn a_key_is_with_one_worker_also_after_a_restart() {
     let scratch = scratch();
-    let both = open(scratch.path(), "aba-ab", &patient());
+    let both = open(&scratch, "aba-ab", &patient());
     assert_eq!((pull(&both.1, 1), pull(&both.1, 9)), (vec![0], vec![1, 3, 5]));
     both.1.ack(&[5, 3], None).expect("acknowledged");
-    let (_stream, group) = reopen(scratch.path(), both);
+    let (_stream, group) = reopen(&scratch, both);
     assert_eq!((group.info().pending, group.info().lag, pull(&group, 9)), (2, 4, vec![]));
     assert_eq!(group.ack(&[0, 2, 3, 99, -1], None).expect("acknowledged"), [2, 3, 99, -1]);
     assert_eq!(pull(&group, 9), [2, 4]);
@@ -84,9 +84,9 @@ fn a_key_is_with_one_worker_also_after_a_restart() {
 #[test]
 fn an_acknowledgement_counts_although_a_restart_has_forgotten_the_pull() {
     let scratch = scratch();
-    let both = open(scratch.path(), "----", &patient());
+    let both = open(&scratch, "----", &patient());
     let pulled = both.1.pull(3).expect("pulled");
-    let (_stream, group) = reopen(scratch.path(), both);
+    let (_stream, group) = reopen(&scratch, both);
     assert_eq!(group.ack(&[0, 2], Some(pulled.lease())).expect("acknowledged"), NONE);
     assert_eq!(pull(&group, 9), [1, 3]);
 }
@@ -96,9 +96,9 @@ fn after_a_restart_a_lease_finishes_no_event_that_was_never_delivered() {
     // The second pull has too many events for a range lease.
     for count in [2, 300] {
         let scratch = scratch();
-        let both = open(scratch.path(), &"-".repeat(count + 3), &patient());
+        let both = open(&scratch, &"-".repeat(count + 3), &patient());
         let (first, second) = (both.1.pull(1).expect("pulled"), both.1.pull(count).expect("pulled"));
-        let (_stream, group) = reopen(scratch.path(), both);
+        let (_stream, group) = reopen(&scratch, both);
         let (end, mut all) = (count as Sequence + 1, second.sequences());
         all.extend([end, end + 1]);
         assert_eq!(group.ack(&all, Some(second.lease())).expect("answered"), [end, end + 1]);
@@ -112,7 +112,7 @@ fn after_a_restart_a_lease_finishes_no_event_that_was_never_delivered() {
 fn a_late_worker_finishes_its_events_but_cannot_release_their_key() {
     within("a late worker cannot release a key", || {
         let scratch = scratch();
-        let (_stream, group) = open(scratch.path(), "aaa", &patient());
+        let (_stream, group) = open(&scratch, "aaa", &patient());
         let late = group.pull(2).expect("pulled");
         time_out(&group, &late);
         let second = group.pull_within(2, LONG).expect("pulled");
@@ -133,7 +133,7 @@ fn a_late_worker_finishes_its_events_but_cannot_release_their_key() {
 fn a_poison_event_becomes_a_dead_letter_without_the_events_behind_it() {
     within("a poison event becomes a dead letter", || {
         let scratch = scratch();
-        let (stream, group) = open(scratch.path(), "aa-", &patient().attempts(2));
+        let (stream, group) = open(&scratch, "aa-", &patient().attempts(2));
         assert_eq!(pull(&group, 9), [0, 1, 2]);
         group.nack(&[1, 0], None, Duration::ZERO, "no").expect("returned");
         group.reject(&[2], None, "unknown account").expect("rejected");
@@ -158,7 +158,7 @@ fn a_poison_event_becomes_a_dead_letter_without_the_events_behind_it() {
 #[test]
 fn a_recreated_or_rewound_group_ignores_old_leases_and_makes_its_own_dead_letters() {
     let scratch = scratch();
-    let (stream, group) = open(scratch.path(), "--", &patient());
+    let (stream, group) = open(&scratch, "--", &patient());
     let first = group.pull(9).expect("pulled").lease();
     group.reject(&[1], Some(first), "no").expect("rejected");
     stream.remove_group("work").expect("removed");
@@ -174,7 +174,7 @@ fn a_recreated_or_rewound_group_ignores_old_leases_and_makes_its_own_dead_letter
 #[test]
 fn creating_a_group_if_it_is_missing_keeps_the_options_of_one_that_exists() {
     let scratch = scratch();
-    let (stream, _group) = open(scratch.path(), "a", &patient());
+    let (stream, _group) = open(&scratch, "a", &patient());
     let other = patient().max_pending(4);
     let options_of =
         |name| stream.create_group_if_missing(name, &other, Start::First).expect("it exists").info().options;
@@ -185,10 +185,10 @@ fn creating_a_group_if_it_is_missing_keeps_the_options_of_one_that_exists() {
 #[test]
 fn a_delayed_event_holds_back_its_key_and_max_pending_holds_back_the_group() {
     let scratch = scratch();
-    let both = open(scratch.path(), "aab--", &patient().max_pending(4));
+    let both = open(&scratch, "aab--", &patient().max_pending(4));
     assert_eq!(pull(&both.1, 1), [0]);
     both.1.nack(&[0], None, HOUR, "later").expect("returned");
-    let (stream, group) = reopen(scratch.path(), both);
+    let (stream, group) = reopen(&scratch, both);
     assert_eq!((pull(&group, 9), group.is_ready()), (vec![2, 3], false));
     group.ack(&[2], None).expect("acknowledged");
     assert_eq!((group.is_ready(), pull(&group, 9)), (true, vec![4]));
@@ -229,13 +229,13 @@ fn a_save_during_a_pull_leaves_no_lease_on_the_events_that_the_pull_declines() {
     for taken in [0, 1] {
         for refusal in [PullChoice::Skip, PullChoice::Stop, PullChoice::Fail("no".to_owned())] {
             let scratch = scratch();
-            let (stream, group) = open(scratch.path(), "---", &patient());
+            let (stream, group) = open(&scratch, "---", &patient());
             let mut choose = |event: &Event<'_>, _| {
                 stream.maintain_groups();
                 if event.sequence < taken { PullChoice::Take } else { refusal.clone() }
             };
             group.pull_with(3, &mut choose).expect("pulled");
-            let (_stream, group) = reopen(scratch.path(), (stream, group));
+            let (_stream, group) = reopen(&scratch, (stream, group));
             assert_eq!(group.info().pending, taken.unsigned_abs(), "after {refusal:?}");
         }
     }
@@ -246,10 +246,10 @@ fn retention_keeps_what_a_group_has_not_finished() {
     within("retention respects a group", || {
         let scratch = scratch();
         let options = Options::new().segment_size(1 << 20).keep(Retention::Size(1 << 20));
-        let stream = options.open(scratch.path()).expect("opened");
+        let stream = options.opened(&scratch);
         let group = stream.create_group("work", &patient(), Start::First).expect("created");
         let (mut publisher, large) = (stream.publisher(), vec![7; 300 << 10]);
-        let mut add = || publisher.publish(&large[..]).expect("published").wait().expect("committed");
+        let mut add = || publisher.publish(&large[..]).committed();
         (0..20).for_each(|_| _ = add());
         let mut pulled = Vec::new();
         while pulled.len() < 20 {
@@ -268,9 +268,9 @@ fn retention_keeps_what_a_group_has_not_finished() {
 #[test]
 fn a_standby_continues_with_the_leaders_groups() {
     let scratch = scratch();
-    let (leader, group) = open(&scratch.path().join("leader"), "abab", &patient().attempts(9));
-    let directory = scratch.path().join("standby");
-    let standby = Options::new().standby().open(&directory).expect("opened");
+    let (leader, group) = open(&scratch.join("leader"), "abab", &patient().attempts(9));
+    let directory = scratch.join("standby");
+    let standby = Options::new().standby().opened(&directory);
     let (mut source, mut replica) = link(&leader, &standby);
     forward(&mut source, &mut replica);
     replica.wait(4).expect("synced");
@@ -286,11 +286,11 @@ fn a_standby_continues_with_the_leaders_groups() {
 #[test]
 fn a_damaged_group_is_reported_and_can_be_removed_while_the_stream_works() {
     let scratch = scratch();
-    drop(open(scratch.path(), "-", &patient()));
+    drop(open(&scratch, "-", &patient()));
     for file in ["snapshot.0", "snapshot.1"] {
-        std::fs::write(scratch.path().join("consumers/_group-work").join(file), "damaged").expect("written");
+        write_file(scratch.join("consumers/_group-work").join(file), "damaged");
     }
-    let stream = Stream::open(scratch.path()).expect("opened");
+    let stream = Stream::open(&scratch).expect("opened");
     assert!(stream.groups()[0].problem.as_ref().is_some_and(|problem| problem.contains("is damaged")));
     assert!(stream.create_group("work", &patient(), Start::First).is_err());
     stream.remove_group("work").expect("removed");
@@ -319,9 +319,9 @@ fn replicate(source: &mut Source, replica: &mut Replica) -> usize {
 #[test]
 fn a_new_leader_keeps_the_events_of_a_group_whose_position_it_has_not_stored_yet() {
     let scratch = scratch();
-    let (leader, _group) = open(&scratch.path().join("leader"), "---", &patient());
+    let (leader, _group) = open(&scratch.join("leader"), "---", &patient());
     let options = Options::new().segment_size(64 << 10).max_event(8 << 10).keep(Retention::Size(1));
-    let stream = options.standby().open(scratch.path().join("standby")).expect("opened");
+    let stream = options.standby().opened(scratch.join("standby"));
     let (mut source, mut replica) = link(&leader, &stream);
     replicate(&mut source, &mut replica);
     for progress in source.progress(3, usize::MAX) {
@@ -332,7 +332,7 @@ fn a_new_leader_keeps_the_events_of_a_group_whose_position_it_has_not_stored_yet
     stream.lead();
     let mut publisher = stream.publisher();
     for _ in 0..100 {
-        publisher.publish(&[0; 4_000][..]).expect("published").wait().expect("committed");
+        publisher.publish(&[0; 4_000][..]).committed();
     }
     assert_eq!(oldest(&stream), 0);
     assert_eq!(pull(&stream.group("work").expect("replicated"), 3), [0, 1, 2]);
@@ -341,7 +341,7 @@ fn a_new_leader_keeps_the_events_of_a_group_whose_position_it_has_not_stored_yet
 #[test]
 fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_notes() {
     let scratch = scratch();
-    let (stream, group) = open(scratch.path(), "--", &patient());
+    let (stream, group) = open(&scratch, "--", &patient());
     publish(&stream, "--");
     let old = group.pull(9).expect("pulled").lease();
     group.reject(&[3], Some(old), "no").expect("rejected");
@@ -352,16 +352,16 @@ fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_not
     stateful.save_snapshot(b"three events").expect("saved");
     stream.save_note("color", b"red").expect("saved");
     drop((plain, stateful, group, stream));
-    let state = scratch.path().join("consumers/state/snapshot");
+    let state = scratch.join("consumers/state/snapshot");
     std::fs::File::open(&state).and_then(|it| it.set_modified(std::time::UNIX_EPOCH)).expect("dated");
-    truncate(scratch.path(), 2);
+    truncate(&scratch, 2);
 
-    let stream = Stream::open(scratch.path()).expect("opened");
+    let stream = Stream::open(&scratch).expect("opened");
     assert_eq!(stream.rolled_back(), ["group:work", "plain", "state"]);
     publish(&stream, "---");
     // The second opening must not mistake the new events for the lost ones.
     let group = stream.group("work").expect("kept");
-    let (stream, group) = reopen(scratch.path(), (stream, group));
+    let (stream, group) = reopen(&scratch, (stream, group));
     assert!(stream.rolled_back().is_empty() && stream.note("color").expect("read") == Some(b"red".to_vec()));
     assert_eq!(group.ack(&[0, 2, 3], Some(old)).expect("answered"), [2, 3]);
     assert_eq!(group.ack(&[4], None).expect("answered"), [4], "no worker has got the event");
@@ -385,8 +385,8 @@ fn a_truncation_rolls_back_groups_positions_outcomes_and_snapshots_but_keeps_not
 #[test]
 fn a_lease_of_the_old_leader_finishes_only_the_events_that_the_new_leader_got() {
     let scratch = scratch();
-    let (leader, group) = open(&scratch.path().join("leader"), "--", &patient());
-    let standby = Options::new().standby().open(scratch.path().join("standby")).expect("opened");
+    let (leader, group) = open(&scratch.join("leader"), "--", &patient());
+    let standby = Options::new().standby().opened(scratch.join("standby"));
     let mut source = Source::new(&leader, "replicate").expect("a source");
     assert_eq!(pull(&group, 1), [0]);
     replicate(&mut source, &mut Replica::new(&standby).expect("a replica"));
@@ -403,9 +403,9 @@ fn a_lease_of_the_old_leader_finishes_only_the_events_that_the_new_leader_got() 
 #[test]
 fn an_acknowledgement_saves_little_beside_a_backlog_and_reaches_every_copy() {
     let scratch = scratch();
-    let path = |name| scratch.path().join(name);
+    let path = |name| scratch.join(name);
     let (leader, group) = open(&path("leader"), &"-".repeat(4_020), &patient());
-    let standby = Options::new().standby().open(path("standby")).expect("opened");
+    let standby = Options::new().standby().opened(path("standby"));
     let (mut source, mut replica) = link(&leader, &standby);
     let even: Vec<_> = pull(&group, 4_000).into_iter().step_by(2).collect();
     group.ack(&even, None).expect("acknowledged");
@@ -448,9 +448,9 @@ fn an_acknowledgement_saves_little_beside_a_backlog_and_reaches_every_copy() {
 #[test]
 fn the_changes_of_a_recreated_group_are_replicated() {
     let scratch = scratch();
-    let leader = Stream::open(scratch.path().join("leader")).expect("opened");
+    let leader = Stream::open(scratch.join("leader")).expect("opened");
     publish(&leader, &"-".repeat(4_000));
-    let standby = Options::new().standby().open(scratch.path().join("standby")).expect("opened");
+    let standby = Options::new().standby().opened(scratch.join("standby"));
     let (mut source, mut replica) = link(&leader, &standby);
     // Both groups save their changes equally often.
     for last_acknowledged in [101, 103] {
@@ -480,9 +480,9 @@ fn busy_groups_keep_no_file_open() {
     let open_files = || {
         let links = std::fs::read_dir("/proc/self/fd").expect("listed").flatten();
         let paths = links.filter_map(|link| std::fs::read_link(link.path()).ok());
-        paths.filter(|path| path.starts_with(scratch.path())).count()
+        paths.filter(|path| path.starts_with(&scratch)).count()
     };
-    let (stream, _) = open(scratch.path(), "a-", &patient());
+    let (stream, _) = open(&scratch, "a-", &patient());
     for number in 0..20 {
         let group = stream.create_group(&format!("g{number}"), &patient(), Start::First).expect("created");
         assert_eq!(group.ack(&pull(&group, 1), None).expect("acknowledged"), NONE);
@@ -495,7 +495,7 @@ fn a_retried_event_goes_before_its_keys_later_events_and_outlives_retention() {
     within("a dead letter is retried", || {
         let scratch = scratch();
         let options = Options::new().segment_size(1 << 20).keep(Retention::Size(1 << 20));
-        let stream = options.open(scratch.path()).expect("opened");
+        let stream = options.opened(&scratch);
         let group = stream.create_group("work", &patient(), Start::First).expect("created");
         publish(&stream, "aaa");
         group.reject(&pull(&group, 1), None, "no").expect("rejected");
@@ -508,18 +508,13 @@ fn a_retried_event_goes_before_its_keys_later_events_and_outlives_retention() {
         assert_eq!(letters(&stream)[1], (0, "in the retry of dead letter 0: no".to_owned()));
 
         until("the event is removed", || {
-            stream
-                .publisher()
-                .publish(&vec![7; 300 << 10][..])
-                .expect("published")
-                .wait()
-                .expect("committed");
+            stream.publisher().publish(&vec![7; 300 << 10][..]).committed();
             group.rewind(Start::Live).expect("moved");
             oldest(&stream) > 0
         });
-        let (stream, group) = reopen(scratch.path(), (stream, group));
+        let (stream, group) = reopen(&scratch, (stream, group));
         group.retry(1).expect("retried");
-        let (_stream, group) = reopen(scratch.path(), (stream, group));
+        let (_stream, group) = reopen(&scratch, (stream, group));
         let pulled = group.pull(9).expect("pulled");
         let events: Vec<_> = pulled.events().map(|(it, attempt)| (it.sequence, it.key(), attempt)).collect();
         assert_eq!(events, [(0, Some("a"), 1)]);
@@ -544,14 +539,14 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
         let mut random = fastrand::Rng::with_seed(testkit::seed(7));
         let keys: String =
             (0..EVENTS).map(|_| char::from(*random.choice(b"aaaabcdefgh---").expect("a key"))).collect();
-        let (_stream, group) = open(scratch.path(), &keys, &patient().attempts(1_000_000).max_pending(700));
+        let (_stream, group) = open(&scratch, &keys, &patient().attempts(1_000_000).max_pending(700));
         let seen = Mutex::new(Seen::default());
         let work = |mut random: fastrand::Rng| {
             while group.info().lag > 0 {
                 let pulled = group.pull_within(random.usize(1..60), AT_ONCE * 20).expect("pulled");
                 let keys: BTreeSet<_> =
                     pulled.events().filter_map(|it| Some(it.0.key()?.to_owned())).collect();
-                let (all, mut state) = (pulled.sequences(), seen.lock().expect("no panic"));
+                let (all, mut state) = (pulled.sequences(), seen.locked());
                 assert!(keys.iter().all(|key| state.busy_keys.insert(key.clone())), "a key has two workers");
                 let (done, failed) = all.split_at(if random.bool() { all.len() } else { all.len() / 2 });
                 for (event, _) in pulled.events().take(done.len()) {
@@ -562,7 +557,7 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
                 }
                 drop(state);
                 thread::yield_now();
-                seen.lock().expect("no panic").busy_keys.retain(|key| !keys.contains(key));
+                seen.locked().busy_keys.retain(|key| !keys.contains(key));
                 let lease = Some(pulled.lease());
                 group.nack(failed, lease, AT_ONCE * random.u32(0..2), "").expect("returned");
                 assert_eq!(group.ack(done, lease).expect("acknowledged"), NONE);
@@ -572,7 +567,7 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
             testkit::seeds(0..4)
                 .for_each(|seed| _ = scope.spawn(move || work(fastrand::Rng::with_seed(seed))))
         });
-        assert_eq!(seen.lock().expect("no panic").finished.len(), EVENTS);
+        assert_eq!(seen.locked().finished.len(), EVENTS);
         assert_eq!((group.info().counts.acknowledged, group.info().position), (EVENTS as u64, EVENTS as i64));
     });
 }
@@ -580,7 +575,7 @@ fn workers_that_fail_at_random_finish_every_event_once_and_in_the_order_of_its_k
 #[test]
 fn a_group_that_is_removed_during_a_backup_is_no_damage() {
     let scratch = scratch();
-    let (stream, _group) = open(scratch.path(), "--", &patient());
+    let (stream, _group) = open(&scratch, "--", &patient());
     let state = backup::State::of(&stream).expect("begun");
     stream.remove_group("work").expect("removed");
     let errors: Vec<_> = state.filter_map(Result::err).collect();
@@ -593,7 +588,7 @@ fn an_event_that_crashes_its_worker_is_the_only_dead_letter_of_its_batch() {
     for keys in ["------", "aaaaaa", "ab-ab-"] {
         within("a batch with a bad event", move || {
             let scratch = scratch();
-            let (stream, group) = open(scratch.path(), keys, &patient());
+            let (stream, group) = open(&scratch, keys, &patient());
             let bad = 3;
             let mut handled = Vec::new();
             until("the group to finish", || {

@@ -7,14 +7,14 @@ use std::{env, fs, thread};
 use disruptor_engine::{IdlePolicy, Message, Options, PublishError, Retention, Start, Stream, WaitStrategy};
 use testkit::{LONG, until, within};
 
-use crate::common::{commit, fresh, join, oldest, scratch};
+use crate::common::{Committing, Opening, commit, fresh, join, oldest, scratch};
 
 fn options(timeout: Duration) -> Options {
     Options::new().idle(IdlePolicy::new(timeout).expect("started"))
 }
 
 fn open(directory: &Path) -> Stream {
-    options(Duration::ZERO).open(directory).expect("opened")
+    options(Duration::ZERO).opened(directory)
 }
 
 fn await_idle(stream: &Stream) {
@@ -42,7 +42,7 @@ fn open_files(directory: &Path) -> Vec<String> {
 #[cfg(target_os = "linux")]
 fn an_idle_stream_keeps_only_its_lock_open_and_reading_does_not_wake_it() {
     let scratch = scratch();
-    let stream = open(scratch.path());
+    let stream = open(&scratch);
     drop(join(&stream, "audit"));
     stream.save_note("color", b"red").expect("saved");
     commit(&stream, "sell");
@@ -50,17 +50,17 @@ fn an_idle_stream_keeps_only_its_lock_open_and_reading_does_not_wake_it() {
     let since = stream.idle_since();
     assert_eq!((payloads(&stream), oldest(&stream)), (vec!["sell".to_owned()], 0));
     assert_eq!((stream.next_sequence(), stream.unavailable(), stream.idle_since()), (1, None, since));
-    until("all other files to be closed", || open_files(scratch.path()) == ["journal/lock"]);
-    assert!(Stream::open(scratch.path()).is_err(), "the idle stream is still the only writer");
+    until("all other files to be closed", || open_files(&scratch) == ["journal/lock"]);
+    assert!(Stream::open(&scratch).is_err(), "the idle stream is still the only writer");
     drop(stream);
-    assert_eq!(payloads(&Stream::open(scratch.path()).expect("opened")), ["sell"]);
+    assert_eq!(payloads(&Stream::open(&scratch).expect("opened")), ["sell"]);
 }
 
 #[test]
 fn ids_and_waiting_consumers_outlast_idleness_and_closing_ends_the_consumers() {
     within("ids and waiting consumers outlast idleness", || {
         let scratch = scratch();
-        let stream = open(scratch.path());
+        let stream = open(&scratch);
         let mut consumer = stream.consumer(Start::First);
         let reader = thread::spawn(move || {
             std::iter::from_fn(|| Some(consumer.next().ok()??.sequence)).collect::<Vec<_>>()
@@ -79,14 +79,14 @@ fn ids_and_waiting_consumers_outlast_idleness_and_closing_ends_the_consumers() {
 fn timers_wake_an_idle_stream_also_after_a_restart() {
     within("timers wake an idle stream", || {
         let scratch = scratch();
-        let mut stream = open(scratch.path());
+        let mut stream = open(&scratch);
         for restarts in [false, true] {
             let due = SystemTime::now() + Duration::from_millis(300);
-            stream.publisher().publish_at(due, "ring").expect("published").wait().expect("committed");
+            stream.publisher().publish_at(due, "ring").committed();
             let mut consumer = stream.consumer(Start::First);
             if restarts {
                 drop(stream);
-                stream = open(scratch.path());
+                stream = open(&scratch);
                 consumer = stream.consumer(Start::First);
                 consumer.next().expect("the first timer's event");
             }
@@ -102,13 +102,13 @@ fn timers_wake_an_idle_stream_also_after_a_restart() {
 fn events_of_an_idle_stream_expire_once_they_are_handled() {
     let scratch = scratch();
     let options = options(Duration::ZERO).keep(Retention::Age(Duration::from_millis(200)));
-    let stream = options.clone().open(scratch.path()).expect("opened");
+    let stream = options.clone().opened(&scratch);
     commit(&stream, "visit");
     until("the first event to expire", || oldest(&stream) == 1);
 
     commit(&stream, "visit");
     drop(stream);
-    let stream = options.open(scratch.path()).expect("opened");
+    let stream = options.opened(&scratch);
     until("the second event to expire", || oldest(&stream) == 2);
 
     let mut consumer = join(&stream, "audit");
@@ -129,8 +129,7 @@ fn at_the_limit_of_active_streams_publishers_wait_and_then_learn_the_reason() {
         let scratch = scratch();
         let policy = IdlePolicy::new(LONG).expect("started");
         policy.limit_active(1, "no more files");
-        let open =
-            |name| Options::new().idle(policy.clone()).open(scratch.path().join(name)).expect("opened");
+        let open = |name| Options::new().idle(policy.clone()).opened(scratch.join(name));
         let streams = ["a", "b", "c"].map(open);
         for stream in streams.iter().chain(&streams) {
             // On a slow machine, the publisher may get an error before the previous stream has gone idle.
@@ -149,10 +148,10 @@ fn at_the_limit_of_active_streams_publishers_wait_and_then_learn_the_reason() {
 #[test]
 fn an_idle_stream_whose_journal_was_removed_becomes_unavailable() {
     let scratch = scratch();
-    let stream = open(scratch.path());
+    let stream = open(&scratch);
     commit(&stream, "sell");
     await_idle(&stream);
-    fs::remove_dir_all(scratch.path().join("journal")).expect("removed");
+    fs::remove_dir_all(scratch.join("journal")).expect("removed");
     assert!(matches!(stream.publisher().publish("buy"), Err(PublishError::Unavailable { .. })));
     until("the reason", || stream.unavailable().is_some_and(|reason| reason.contains("removed or replaced")));
 }
@@ -162,7 +161,7 @@ fn streams_that_spin_or_replicate_never_go_idle() {
     let scratch = scratch();
     let idle = || options(Duration::ZERO);
     for options in [idle().wait(WaitStrategy::Sleeping), idle().standby(), idle().commit_after("copy")] {
-        let stream = options.open(scratch.path()).expect("opened");
+        let stream = options.opened(&scratch);
         assert!(stream.idle_policy().is_none() && stream.idle_since().is_none());
     }
 }
@@ -214,7 +213,7 @@ fn no_event_is_lost_or_doubled_when_publishing_races_with_going_idle() {
         [0, 1, 2].map(|own| scope.spawn(move || run(own))).map(|it| it.join().expect("no panic"))
     });
     drop(stream);
-    let stored = payloads(&Stream::open(scratch.path()).expect("it is intact"));
+    let stored = payloads(&Stream::open(&scratch).expect("it is intact"));
     assert!(follower.join().expect("no panic") == stored, "seed {seed}: the follower got other events");
     for (own, acknowledged) in acknowledged.iter().enumerate() {
         let found = stored.iter().filter(|event| event.starts_with(&format!("{own}/")));

@@ -11,6 +11,8 @@ mod full_disk;
 mod groups;
 mod idle;
 mod replica;
+#[path = "../../../disruptor-journal/tests/common/scratch.rs"]
+mod scratch;
 mod sourcing;
 mod stream;
 mod supervise;

@@ -12,9 +12,11 @@ use disruptor_engine::{
     CommitError, Condition, Message, Options, Outcome, PublishError, Retention, Start, Stream,
 };
 use disruptor_journal::tools::Truncation;
-use testkit::{until, within};
+use testkit::{remove_file, until, within};
 
-use crate::common::{commit, fresh, join, link, numbers, publish, scratch, small, take};
+use crate::common::{
+    Committing, Opening, Scratch, commit, fresh, join, link, numbers, publish, scratch, small, take,
+};
 
 const COPY: &str = "replicate";
 
@@ -35,9 +37,9 @@ fn copy(source: &mut Source, replica: &mut Replica) {
     replica.store().expect("stored");
 }
 
-fn directories() -> (tempfile::TempDir, std::path::PathBuf, std::path::PathBuf) {
+fn directories() -> (Scratch, std::path::PathBuf, std::path::PathBuf) {
     let scratch = scratch();
-    let (here, there) = (scratch.path().join("here"), scratch.path().join("there"));
+    let (here, there) = (scratch.join("here"), scratch.join("there"));
     (scratch, here, there)
 }
 
@@ -45,8 +47,8 @@ fn directories() -> (tempfile::TempDir, std::path::PathBuf, std::path::PathBuf) 
 fn a_standby_takes_over_with_events_ids_positions_and_outcomes() {
     within("a standby takes over", || {
         let (_scratch, here, there) = directories();
-        let leader = small().open(&here).expect("opened");
-        let standby = small().standby().open(&there).expect("opened");
+        let leader = small().opened(&here);
+        let standby = small().standby().opened(&there);
         let (mut source, mut replica) = link(&leader, &standby);
         assert_eq!(standby.publisher().publish("no").expect_err("a copy"), PublishError::Standby);
 
@@ -90,7 +92,7 @@ impl Wake for Woken {
 #[test]
 fn replicated_progress_wakes_a_downstream_reader_of_the_standby() {
     let (_scratch, here, _) = directories();
-    publish(&small().open(&here).expect("opened"), 0..1);
+    publish(&small().opened(&here), 0..1);
     let standby = small().standby().open(&here).expect("opened again");
     let replica = Replica::new(&standby).expect("created");
     let progress = |position| Progress { consumer: "risk".to_owned(), position, ..Progress::default() };
@@ -113,7 +115,7 @@ fn events_are_committed_once_their_copy_is_confirmed() {
     within("events are committed once their copy is confirmed", || {
         let (_scratch, here, _) = directories();
         let options = small().commit_after(COPY);
-        let stream = options.clone().open(&here).expect("opened");
+        let stream = options.clone().opened(&here);
         let mut source = Source::new(&stream, COPY).expect("created");
         let receipts = [0, 1, 2].map(|_| stream.publisher().publish("x").expect("published"));
         let mut batch = Batch::default();
@@ -139,7 +141,7 @@ fn events_are_committed_once_their_copy_is_confirmed() {
 #[test]
 fn the_receipt_of_a_retry_covers_all_its_events() {
     let (_scratch, here, _) = directories();
-    let stream = small().commit_after(COPY).open(&here).expect("opened");
+    let stream = small().commit_after(COPY).opened(&here);
     let mut source = Source::new(&stream, COPY).expect("created");
     let mut publisher = stream.publisher();
     let messages = ["new", "old"].map(|id| Message::new("pay").id(id));
@@ -158,14 +160,14 @@ fn the_receipt_of_a_retry_covers_all_its_events() {
 fn timers_of_a_standby_fire_once_it_leads() {
     within("timers of a standby fire once it leads", || {
         let (_scratch, here, there) = directories();
-        let leader = small().open(&here).expect("opened");
-        let standby = small().standby().open(&there).expect("opened");
+        let leader = small().opened(&here);
+        let standby = small().standby().opened(&there);
         let (mut source, mut replica) = link(&leader, &standby);
         let mut publisher = leader.publisher();
         let soon = SystemTime::now() + Duration::from_millis(50);
-        publisher.publish_at(soon, "fired by the leader").expect("published").wait().expect("committed");
+        publisher.publish_at(soon, "fired by the leader").committed();
         assert_eq!(take(&mut leader.consumer(Start::First), 1), ["fired by the leader"]);
-        publisher.publish_at(soon, "fired by the standby").expect("published").wait().expect("committed");
+        publisher.publish_at(soon, "fired by the standby").committed();
         // The leader fires the second timer too. Copy only the first three events, so that the standby still
         // has that timer pending.
         let mut batch = Batch::default();
@@ -189,7 +191,7 @@ fn timers_of_a_standby_fire_once_it_leads() {
 fn a_closed_stream_ends_once_its_last_events_have_a_copy() {
     within("a closed stream ends once its last events have a copy", || {
         let (_scratch, here, _) = directories();
-        let stream = small().commit_after(COPY).open(&here).expect("opened");
+        let stream = small().commit_after(COPY).opened(&here);
         let mut source = Source::new(&stream, COPY).expect("created");
         let receipt = stream.publisher().publish("last").expect("published");
         stream.clone().close();
@@ -216,7 +218,7 @@ fn a_closed_stream_ends_once_its_last_events_have_a_copy() {
 fn a_reader_of_a_stream_that_was_closed_and_cut_gets_an_error() {
     within("a reader of a stream that was closed and cut gets an error", || {
         let (_scratch, here, _) = directories();
-        let stream = small().open(&here).expect("opened");
+        let stream = small().opened(&here);
         publish(&stream, 0..900);
         let mut reader = stream.consumer(Start::At(800));
         drop(stream);
@@ -245,8 +247,8 @@ fn a_replica_gets_events_of_different_ages_apart() {
 #[test]
 fn a_conditional_append_is_read_whole() {
     let scratch = scratch();
-    let here = scratch.path().join("here");
-    let leader = Options::new().open(&here).expect("opened");
+    let here = scratch.join("here");
+    let leader = Options::new().opened(&here);
     let source = Source::new(&leader, COPY).expect("created");
     // While a consumer waits, the source finds new events in memory.
     let mut live = leader.consumer(Start::Live);
@@ -254,7 +256,7 @@ fn a_conditional_append_is_read_whole() {
     let text = "x".repeat(1_000);
     publish(&leader, 0..1);
     let receipt = leader.publisher().publish_if(Condition::stream(Some(0)), &[Message::new(&text); 100]);
-    receipt.expect("published").wait().expect("committed");
+    receipt.committed();
     publish(&leader, 101..102);
     let read_all = |source: &Source| {
         let batches = [0, 1, 101].map(|from| {
@@ -275,12 +277,12 @@ fn a_conditional_append_is_read_whole() {
 #[test]
 fn a_leader_that_lacks_the_first_events_makes_no_replica_drop_them() {
     let (_scratch, here, _) = directories();
-    let late = small().share_retention().first_sequence(7).standby().open(&here).expect("opened");
+    let late = small().share_retention().first_sequence(7).standby().opened(&here);
     late.lead();
     assert_eq!(late.note("_retention").expect("readable"), None);
     drop(late);
     let limited = small().share_retention().keep(Retention::Size(1 << 20)).standby();
-    let late = limited.open(&here).expect("opened");
+    let late = limited.opened(&here);
     late.lead();
     assert!(late.note("_retention").expect("readable").is_some());
 }
@@ -290,8 +292,8 @@ fn with_shared_retention_a_replica_removes_only_what_the_leader_has_decided() {
     within("a replica removes only what the leader has decided", || {
         let (_scratch, here, there) = directories();
         let options = small().keep(Retention::Size(1)).share_retention();
-        let leader = options.clone().standby().open(&here).expect("opened");
-        let standby = options.standby().open(&there).expect("opened");
+        let leader = options.clone().standby().opened(&here);
+        let standby = options.standby().opened(&there);
         let (mut source, mut replica) = link(&leader, &standby);
         let notes = source.watch_notes();
         leader.lead();
@@ -335,8 +337,8 @@ fn a_leader_lets_no_event_expire_while_expiry_is_suspended() {
     within("expiry is suspended", || {
         let (_scratch, here, there) = directories();
         let options = small().keep(Retention::Size(1)).share_retention().standby();
-        let suspended = options.clone().open(&here).expect("opened");
-        let control = options.open(&there).expect("opened");
+        let suspended = options.clone().opened(&here);
+        let control = options.opened(&there);
         Mirror::new(&suspended).suspend_expiry(true);
         suspended.lead();
         control.lead();
@@ -370,7 +372,7 @@ fn a_removal_hides_no_save_from_a_mirror() {
 fn a_replica_does_not_take_a_lost_note_for_one_that_was_never_saved() {
     let (scratch, stream) = fresh(Options::new().standby());
     stream.save_note("color", b"red").expect("saved");
-    std::fs::remove_file(scratch.path().join("consumers/_note-color/snapshot")).expect("removed");
+    remove_file(scratch.join("consumers/_note-color/snapshot"));
     assert!(matches!(stream.note("color"), Err(disruptor_engine::Error::Lost { .. })));
     assert_eq!(stream.note("size").expect("readable"), None);
 }
@@ -379,7 +381,7 @@ fn a_replica_does_not_take_a_lost_note_for_one_that_was_never_saved() {
 fn a_removed_consumer_of_the_order_starts_over_and_still_follows_its_upstream() {
     within("an ordered consumer is removed", || {
         let directory = scratch();
-        let stream = small().order("< first -> second >").open(directory.path()).expect("opened");
+        let stream = small().order("< first -> second >").opened(directory.path());
         publish(&stream, 0..3);
         for name in ["first", "second"] {
             let mut consumer = join(&stream, name);
@@ -388,7 +390,7 @@ fn a_removed_consumer_of_the_order_starts_over_and_still_follows_its_upstream() 
             consumer.save_snapshot(b"state").expect("saved");
         }
         stream.close();
-        let stream = small().order("< first -> second >").standby().open(directory.path()).expect("opened");
+        let stream = small().order("< first -> second >").standby().opened(directory.path());
         let replica = Replica::new(&stream).expect("created");
         for name in ["first", "second"] {
             replica.remove_consumer(name).expect("removed");

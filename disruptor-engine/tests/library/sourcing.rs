@@ -13,9 +13,9 @@ use disruptor_engine::{
     PublishError, Retention, Sequence, Start, Stream,
 };
 use disruptor_journal::tools::Truncation;
-use testkit::{LONG, until, within};
+use testkit::{LONG, read_file, remove_file, until, within, write_file};
 
-use crate::common::{commit, forward, fresh, join, link, oldest, scratch};
+use crate::common::{Committing, Opening, commit, forward, fresh, join, link, oldest, scratch};
 
 const KEYS: [&str; 7] = ["a", "b", "c", "d", "e", "f", ""];
 
@@ -36,7 +36,7 @@ fn seconds(sequence: Sequence) -> i64 {
 fn fill(stream: &Stream, range: Range<Sequence>, shift: Sequence) {
     let message =
         |it: Sequence| Message::new(&[7; 100]).key(KEYS[(it + shift) as usize % 7]).time(at(seconds(it)));
-    stream.publisher().publish_batch(range.map(message)).expect("published").wait().expect("committed");
+    stream.publisher().publish_batch(range.map(message)).committed();
 }
 
 fn drain(mut consumer: Consumer) -> Vec<Sequence> {
@@ -77,22 +77,22 @@ fn append(stream: &Stream, condition: Condition<'_>) -> Result<Sequence, Publish
 #[test]
 fn lookups_match_the_journal_whatever_happens_to_the_index() {
     let scratch = scratch();
-    let open = || small().open(scratch.path()).expect("opened");
+    let open = || small().opened(&scratch);
     let stream = open();
     check_lookups(&stream);
     fill(&stream, 0..3_000, 0);
     check_lookups(&stream);
     drop(stream);
-    let intact = runs(scratch.path());
+    let intact = runs(&scratch);
     assert!(intact.len() > 3, "{intact:?}");
     let edit = |path: &Path, edit: &dyn Fn(&mut Vec<u8>)| {
-        let mut bytes = fs::read(path).expect("readable");
+        let mut bytes = read_file(path);
         edit(&mut bytes);
-        fs::write(path, bytes).expect("written");
+        write_file(path, bytes);
     };
     let faults: [&dyn Fn(); 6] = [
-        &|| fs::remove_dir_all(scratch.path().join("index")).expect("removed"),
-        &|| fs::remove_file(&intact[1]).expect("removed"),
+        &|| fs::remove_dir_all(scratch.join("index")).expect("removed"),
+        &|| remove_file(&intact[1]),
         &|| edit(&intact[0], &|bytes| bytes[20] ^= 1),
         &|| intact.iter().for_each(|run| edit(run, &|bytes| bytes[60..].fill(0))),
         &|| edit(&intact[2], &|bytes| bytes.truncate(70)),
@@ -101,11 +101,11 @@ fn lookups_match_the_journal_whatever_happens_to_the_index() {
     for fault in faults {
         fault();
         check_lookups(&open());
-        assert_eq!(runs(scratch.path()), intact, "the index is rebuilt");
+        assert_eq!(runs(&scratch), intact, "the index is rebuilt");
     }
     // The index can't be written.
-    fs::remove_dir_all(scratch.path().join("index")).expect("removed");
-    fs::write(scratch.path().join("index"), "").expect("written");
+    fs::remove_dir_all(scratch.join("index")).expect("removed");
+    write_file(scratch.join("index"), "");
     let stream = open();
     check_lookups(&stream);
     assert_eq!(
@@ -117,18 +117,18 @@ fn lookups_match_the_journal_whatever_happens_to_the_index() {
 #[test]
 fn an_index_of_other_events_is_not_used() {
     let scratch = scratch();
-    let (here, there) = (scratch.path().join("here"), scratch.path().join("there"));
+    let (here, there) = (scratch.join("here"), scratch.join("there"));
     for (directory, shift) in [(&here, 0), (&there, 1)] {
-        let stream = small().open(directory).expect("opened");
+        let stream = small().opened(directory);
         fill(&stream, 0..2_000, shift);
         stream.update_index().expect("indexed");
     }
     fs::remove_dir_all(there.join("index")).expect("removed");
     fs::rename(here.join("index"), there.join("index")).expect("moved");
-    check_lookups(&small().open(&there).expect("opened"));
+    check_lookups(&small().opened(&there));
 
     Truncation::plan(&there.join("journal"), Some(777)).expect("planned").apply().expect("truncated");
-    let stream = small().open(&there).expect("opened");
+    let stream = small().opened(&there);
     fill(&stream, stream.committed()..2_500, 3);
     check_lookups(&stream);
 }
@@ -138,14 +138,14 @@ fn an_idle_stream_frees_its_index_and_merges_its_small_runs() {
     let scratch = scratch();
     let (budget, policy) = (Budget::new(64 << 20), IdlePolicy::new(Duration::ZERO).expect("started"));
     let options = Options::new().segment_size(4 << 20).ring(256).idle(policy).memory(budget.account("a"));
-    let stream = options.open(scratch.path()).expect("opened");
+    let stream = options.opened(&scratch);
     for round in 0..10 {
         fill(&stream, round * 1_000..(round + 1) * 1_000, 0);
         until("the stream to go idle", || stream.idle_since().is_some());
         assert_eq!(stream.last_of_key("a", 1).expect("readable"), Some((round * 1_000 + 999) / 7 * 7));
     }
     check_lookups(&stream);
-    assert!((1..8).contains(&runs(scratch.path()).len()), "{:?}", runs(scratch.path()));
+    assert!((1..8).contains(&runs(&scratch).len()), "{:?}", runs(&scratch));
     assert!(stream.idle_since().is_some(), "lookups don't wake the stream");
     until("the memory to be freed", || budget.usage().total_bytes() == 0);
     assert_eq!(append(&stream, Condition::key("a", Some(9_996))), Ok(10_000));
@@ -156,37 +156,37 @@ fn an_idle_stream_removes_the_index_of_its_expired_events() {
     let scratch = scratch();
     let policy = IdlePolicy::new(Duration::ZERO).expect("started");
     let options = small().idle(policy).keep(Retention::Age(Duration::from_secs(1)));
-    let stream = options.open(scratch.path()).expect("opened");
+    let stream = options.opened(&scratch);
     let hold = stream.position("hold", 0).expect("a position");
     fill(&stream, 0..2_000, 0);
     stream.update_index().expect("indexed");
     until("the stream to go idle", || stream.idle_since().is_some());
-    assert!(!runs(scratch.path()).is_empty());
+    assert!(!runs(&scratch).is_empty());
     hold.advance(stream.next_sequence());
     hold.store().expect("stored");
-    until("the index to be removed", || runs(scratch.path()).is_empty());
+    until("the index to be removed", || runs(&scratch).is_empty());
 }
 
 #[test]
 fn only_a_stream_with_keys_builds_an_index_by_itself() {
     let (scratch, stream) = fresh(small());
     let plain = std::iter::repeat_n(Message::new(&[7; 100]), 3_000);
-    stream.publisher().publish_batch(plain).expect("published").wait().expect("committed");
+    stream.publisher().publish_batch(plain).committed();
     drop(stream);
-    assert!(!scratch.path().join("index").exists());
-    let stream = small().open(scratch.path()).expect("opened");
+    assert!(!scratch.join("index").exists());
+    let stream = small().opened(&scratch);
     fill(&stream, 3_000..5_000, 0);
-    until("the index to be written", || runs(scratch.path()).len() > 1);
+    until("the index to be written", || runs(&scratch).len() > 1);
 }
 
 #[test]
 fn the_memory_of_the_index_does_not_grow_with_the_number_of_keys() {
-    let (scratch, budget) = (tempfile::tempdir().expect("a directory"), Budget::new(64 << 20));
-    let stream = Options::new().memory(budget.account("a")).open(scratch.path()).expect("opened");
+    let (scratch, budget) = (scratch(), Budget::new(64 << 20));
+    let stream = Options::new().memory(budget.account("a")).opened(&scratch);
     let before = budget.usage().total_bytes();
     let keys: Vec<_> = (0..70_000).map(|key| key.to_string()).collect();
     let published = stream.publisher().publish_batch(keys.iter().map(|key| Message::new("").key(key)));
-    published.expect("published").wait().expect("committed");
+    published.committed();
     for key in [0, 32_000, 69_999] {
         assert_eq!(stream.last_of_key(&key.to_string(), 1).expect("readable"), Some(key));
     }
@@ -215,7 +215,7 @@ fn a_consumer_with_a_key_follows_seeks_and_respects_its_upstream_consumer() {
     assert_eq!([next(&mut consumer), next(&mut consumer)], [8, 15]);
     assert!(consumer.next_within(Duration::from_millis(1)).expect("readable").is_none());
     let timer = stream.publisher().publish_at(at(1 << 33), Message::new("").key("b"));
-    timer.expect("published").wait().expect("committed");
+    timer.committed();
     assert_eq!(stream.last_of_key("b", 1).expect("readable"), Some(15), "a pending timer isn't an event");
     fill(&stream, 21..30, 0);
     assert_eq!([next(&mut consumer), next(&mut consumer)], [22, 29]);
@@ -230,7 +230,7 @@ fn removed_events_never_count_as_no_event() {
     assert_eq!(append(&stream, Condition::key("old", None)), Ok(0));
     fill(&stream, 1..3_000, 0);
     assert_eq!(stream.last_of_key("old", 1).expect("readable"), Some(0));
-    let oldest_run = runs(scratch.path()).remove(0);
+    let oldest_run = runs(&scratch).remove(0);
     hold.advance(3_000);
     hold.store().expect("stored");
     until("retention to remove events", || {
@@ -238,7 +238,7 @@ fn removed_events_never_count_as_no_event() {
         oldest(&stream) > 0
     });
     drop(stream);
-    let stream = small().open(scratch.path()).expect("opened");
+    let stream = small().opened(&scratch);
     let first = oldest(&stream);
     for last in [None, Some(0)] {
         assert_eq!(append(&stream, Condition::key("old", last)), Err(PublishError::HistoryRemoved { first }));
@@ -257,8 +257,7 @@ fn removed_events_never_count_as_no_event() {
 fn no_event_gets_between_a_check_and_its_append() {
     within("racing appends", || {
         let scratch = scratch();
-        let (stream, is_done) =
-            (small().ring(16).open(scratch.path()).expect("opened"), AtomicBool::new(false));
+        let (stream, is_done) = (small().ring(16).opened(&scratch), AtomicBool::new(false));
         let contend = |has_key: bool| {
             let (mut publisher, mut last, mut appended) = (stream.publisher(), None, 0);
             while appended < 15 {
@@ -340,7 +339,7 @@ fn a_retry_completes_a_partly_stored_append_unless_another_event_has_followed() 
     for (key, is_interrupted) in [("a", false), ("b", true)] {
         let (id, messages) = (IdempotencyKey::new(key), ["1", "2"].map(|it| Message::new(it).key(key)));
         let part = publisher.try_publish_once(id.followed_by(Next::Event), messages[..1].iter().copied());
-        let part = part.expect("published").wait().expect("committed");
+        let part = part.committed();
         let other =
             is_interrupted.then(|| append(&stream, Condition::key(key, Some(part))).expect("appended"));
         for is_new in [true, false] {
@@ -357,15 +356,15 @@ fn a_retry_completes_a_partly_stored_append_unless_another_event_has_followed() 
 #[test]
 fn a_standby_has_its_own_index_and_takes_over_with_conditions_and_attributes() {
     let scratch = scratch();
-    let leader = small().open(scratch.path().join("here")).expect("opened");
-    let standby = small().standby().open(scratch.path().join("there")).expect("opened");
+    let leader = small().opened(scratch.join("here"));
+    let standby = small().standby().opened(scratch.join("there"));
     fill(&leader, 0..1_500, 0);
     let mut attributes = Attributes::default();
     attributes.add("source", "/shop?a=b").expect("valid");
     assert!(attributes.add("source", "again").is_err() && attributes.add("x", "a\0b").is_err());
     let message = Message::new("").correlation("request-7").attributes(&attributes).id("once");
     let publish = |stream: &Stream| stream.publisher().publish_if(Condition::key("z", None), &[message]);
-    publish(&leader).expect("published").wait().expect("committed");
+    publish(&leader).committed();
 
     let (mut source, mut replica) = link(&leader, &standby);
     forward(&mut source, &mut replica);

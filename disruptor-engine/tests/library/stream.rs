@@ -9,7 +9,7 @@ use disruptor_engine::{
 };
 use testkit::{LONG, within};
 
-use crate::common::{fresh, join, numbers, publish, scratch, small, take};
+use crate::common::{Committing, Opening, fresh, join, numbers, publish, scratch, small, take};
 
 #[test]
 fn consumers_get_every_event_in_order_from_any_start() {
@@ -80,7 +80,7 @@ fn a_message_id_is_published_only_once_even_after_a_restart() {
     within("a message id is published only once even after a restart", || {
         let scratch = scratch();
         for is_new in [true, false] {
-            let stream = small().open(scratch.path()).expect("opened");
+            let stream = small().opened(&scratch);
             let mut publisher = stream.publisher();
             let first = publisher.publish(Message::new("pay").id("request-1")).expect("published");
             assert_eq!((first.wait(), first.is_new()), (Ok(0), is_new));
@@ -109,7 +109,7 @@ fn a_named_consumer_continues_where_it_stopped() {
     within("a named consumer continues where it stopped", || {
         let scratch = scratch();
         {
-            let stream = small().open(scratch.path()).expect("opened");
+            let stream = small().opened(&scratch);
             publish(&stream, 0..10);
             let mut consumer = join(&stream, "billing");
             assert!(matches!(stream.named("billing", Start::First), Err(Error::Taken { .. })));
@@ -117,7 +117,7 @@ fn a_named_consumer_continues_where_it_stopped() {
             drop(consumer);
             assert_eq!(stream.consumers()[0].lag, 7, "the last event isn't known to be handled");
         }
-        let stream = small().open(scratch.path()).expect("opened");
+        let stream = small().opened(&scratch);
         let mut consumer = stream.named("billing", Start::Live).expect("joined");
         assert_eq!(take(&mut consumer, 7), numbers(3..10));
         consumer.done().expect("stored");
@@ -172,10 +172,9 @@ fn a_later_consumer_gets_only_events_that_earlier_ones_have_accepted() {
 fn invalid_orders_and_names_are_refused_with_help() {
     within("invalid orders and names are refused with help", || {
         let scratch = scratch();
-        let error =
-            small().order("< a -> b > < b -> a >").open(scratch.path()).expect_err("a cycle").to_string();
+        let error = small().order("< a -> b > < b -> a >").open(&scratch).expect_err("a cycle").to_string();
         assert!(error.contains("`< a -> b > < b -> a >`") && error.contains("help: "), "{error}");
-        let stream = small().open(scratch.path()).expect("opened");
+        let stream = small().opened(&scratch);
         for name in ["", "../a", "a/b", "ü", &"x".repeat(101)] {
             assert!(matches!(stream.named(name, Start::First), Err(Error::Name { .. })), "{name}");
         }
@@ -200,7 +199,7 @@ fn a_dead_letter_can_be_changed_and_resent_once() {
                 assert_eq!((letter.consumer, letter.reason), ("book", "negative quantity"));
                 assert_eq!((letter.event.sequence, letter.event.kind()), (0, Some("order")));
                 let corrected = Message::new("quantity: 5").kind("order");
-                letter.send_again(corrected, &mut publisher).expect("published").wait().expect("committed");
+                letter.send_again(corrected, &mut publisher).committed();
             });
             read.expect("readable");
         }
@@ -214,7 +213,7 @@ fn a_timer_publishes_its_event_only_once_even_after_a_restart() {
     within("a timer publishes its event only once even after a restart", || {
         let scratch = scratch();
         {
-            let stream = small().open(scratch.path()).expect("opened");
+            let stream = small().opened(&scratch);
             let mut publisher = stream.publisher();
             let now = SystemTime::now();
             for (seconds, text) in [(0, "now"), (1, "later"), (3600, "in an hour")] {
@@ -223,7 +222,7 @@ fn a_timer_publishes_its_event_only_once_even_after_a_restart() {
             assert_eq!(take(&mut stream.consumer(Start::First), 1), ["now"]);
         }
         for _ in 0..2 {
-            let stream = small().open(scratch.path()).expect("opened");
+            let stream = small().opened(&scratch);
             assert_eq!(take(&mut stream.consumer(Start::First), 2), ["now", "later"]);
             assert_eq!(stream.committed(), 5);
         }
@@ -244,7 +243,7 @@ fn the_largest_timer_fires_and_so_do_later_ones() {
             let envelope_bytes = bytes - too_large.len();
             let largest = &too_large[..most - envelope_bytes];
             for text in [largest, "later"] {
-                publisher.publish_at(now, text).expect("published").wait().expect("committed");
+                publisher.publish_at(now, text).committed();
             }
             assert_eq!(take(&mut stream.consumer(Start::First), 2), [largest, "later"]);
         }
@@ -260,9 +259,9 @@ fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
             for _ in 0..1000 {
                 let _ = publisher.publish(&[7; 1000]).expect("published");
             }
-            publisher.publish("last").expect("published").wait().expect("committed");
+            publisher.publish("last").committed();
         };
-        let stream = small().keep(Retention::Size(0)).open(scratch.path().join("free")).expect("opened");
+        let stream = small().keep(Retention::Size(0)).opened(scratch.join("free"));
         fill(&stream);
         let mut consumer = stream.consumer(Start::At(0));
         // Retention runs in the background, so the consumer may get `Gone` several times before it reaches a
@@ -279,7 +278,7 @@ fn a_consumer_that_is_too_slow_gets_the_new_start_of_the_stream() {
         };
         assert!(start > 0 && read == start, "{read} from {start} on");
         // Retention keeps the events that a named consumer hasn't handled.
-        let stream = small().keep(Retention::Size(0)).open(scratch.path().join("kept")).expect("opened");
+        let stream = small().keep(Retention::Size(0)).opened(scratch.join("kept"));
         let mut slow = join(&stream, "slow");
         fill(&stream);
         assert_eq!(slow.next().expect("readable").expect("there").sequence, 0);
@@ -292,13 +291,13 @@ fn reader_times_out_while_timers_are_stored() {
         let (scratch, stream) = fresh(Options::new());
         let mut publisher = stream.publisher();
         publish(&stream, 0..1);
-        let mut reader = Reader::open(scratch.path(), 0).expect("there");
+        let mut reader = Reader::open(&scratch, 0).expect("there");
         assert!(reader.next_within(LONG).expect("readable").is_some());
         let limit = Duration::from_millis(200);
         let reading = thread::spawn(move || reader.next_within(limit).expect("readable").is_none());
         let tomorrow = SystemTime::now() + Duration::from_secs(24 * 60 * 60);
         while !reading.is_finished() {
-            publisher.publish_at(tomorrow, "later").expect("published").wait().expect("committed");
+            publisher.publish_at(tomorrow, "later").committed();
             thread::sleep(limit / 20);
         }
         assert!(reading.join().expect("it ends"), "no timer is due");
@@ -321,7 +320,7 @@ fn another_process_reads_committed_events() {
         publish(&stream, 0..10);
         let mut child = std::process::Command::new(std::env::current_exe().expect("this test"))
             .args(["stream::another_process_reads_committed_events", "--exact"])
-            .env(DIRECTORY, scratch.path())
+            .env(DIRECTORY, &scratch)
             .stdout(std::process::Stdio::null())
             .spawn()
             .expect("a child");
@@ -371,7 +370,7 @@ fn back_pressure_refuses_events_until_the_consumer_catches_up() {
 #[test]
 fn consumer_after_a_stage_gets_what_the_stage_handled_and_did_not_reject() {
     let scratch = scratch();
-    let stream = Stream::open(scratch.path().join("stream")).expect("opened");
+    let stream = Stream::open(scratch.join("stream")).expect("opened");
     let payloads = ["a", "b", "c"].map(Message::new);
     stream.publisher().try_publish_batch(payloads).expect("room").wait().expect("committed");
     assert!(stream.consumer_after("risk", Start::First).is_err(), "there is no such consumer yet");

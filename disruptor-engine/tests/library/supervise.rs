@@ -10,7 +10,7 @@ use disruptor_engine::supervise::{Backoff, Failure, Plan, Progress, Retry, Step,
 use disruptor_engine::{BoxError, Event, Options, Outcome, Retention, Sequence, Stream};
 use testkit::{until, within};
 
-use crate::common::{commit, forward, join, oldest, scratch, tiny_segments};
+use crate::common::{Opening, commit, forward, join, oldest, scratch, tiny_segments};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -83,7 +83,7 @@ impl Task for Sender {
 }
 
 fn open(options: Options, directory: &std::path::Path) -> Stream {
-    options.position_interval(HOUR).open(directory).expect("opened")
+    options.position_interval(HOUR).opened(directory)
 }
 
 fn publish(stream: &Stream, events: &[&str]) {
@@ -196,8 +196,8 @@ fn the_largest_event_can_become_a_dead_letter() {
 #[test]
 fn a_replica_gets_the_counts_with_the_position() {
     let scratch = scratch();
-    let stream = open(Options::new(), &scratch.path().join("leader"));
-    let standby = open(Options::new().standby(), &scratch.path().join("standby"));
+    let stream = open(Options::new(), &scratch.join("leader"));
+    let standby = open(Options::new().standby(), &scratch.join("standby"));
     let mut source = Source::new(&stream, "replicate").expect("joined");
     publish(&stream, &["reject", "a", "filter", "reject"]);
     drain(&mut supervise(&stream, 1).0);
@@ -208,7 +208,7 @@ fn a_replica_gets_the_counts_with_the_position() {
     parts.iter().for_each(|part| replica.apply(part).expect("applied"));
     replica.store().expect("stored");
     drop((replica, standby));
-    assert_eq!(counts(&open(Options::new(), &scratch.path().join("standby"))), (4, [1, 1, 2, 0, 0, 0]));
+    assert_eq!(counts(&open(Options::new(), &scratch.join("standby"))), (4, [1, 1, 2, 0, 0, 0]));
 }
 
 /// With 30 pairs of parallel consumers, there are a billion paths from the last consumer to the first.
@@ -217,7 +217,7 @@ fn many_parallel_consumers_cost_no_more_than_their_number_and_reasons_are_cut() 
     let scratch = scratch();
     let pairs: Vec<_> = (0..30).map(|layer| format!("(a{layer}, b{layer})")).collect();
     let options = Options::new().order(format!("< {} -> last >", pairs.join(" -> ")));
-    let stream = options.open(scratch.path()).expect("opened");
+    let stream = options.opened(&scratch);
     let [rejected, passed] = ["no", "yes"].map(|it| stream.publisher().publish(it).expect("published"));
     passed.wait().expect("committed");
     for name in (0..30).flat_map(|layer| [format!("a{layer}"), format!("b{layer}")]).chain(["last".into()]) {

@@ -5,7 +5,7 @@ use std::task::{self, Waker};
 
 use disruptor_engine::{AgentOptions, Context, Engine, Options, Start};
 
-use crate::common::scratch;
+use crate::common::{Opening, scratch};
 
 const CONSUMERS: usize = 2_000;
 const EVENTS: i64 = 50;
@@ -13,7 +13,7 @@ const EVENTS: i64 = 50;
 #[test]
 fn thousands_of_tasks_on_one_thread_consume_a_stream() {
     let scratch = scratch();
-    let stream = Options::new().segment_size(1 << 20).open(scratch.path().join("stream")).expect("opened");
+    let stream = Options::new().segment_size(1 << 20).opened(scratch.join("stream"));
     let mut publisher = stream.publisher();
     for _ in 0..EVENTS {
         let _ = publisher.publish("early").expect("open");
@@ -51,7 +51,7 @@ fn a_task_publishes_to_agents_through_a_small_ring() {
         let (sender, handled) = mpsc::channel();
         let agent = move |number: &u64, _: &mut Context<'_, u64>| Ok(sender.send(*number)?);
         let builder = Engine::builder().ring(4).agent(AgentOptions::stateless("report", agent));
-        let builder = if is_durable { builder.durable(scratch.path()) } else { builder };
+        let builder = if is_durable { builder.durable(&scratch) } else { builder };
         let engine = builder.start().expect("started");
         let mut publisher = engine.publisher();
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");

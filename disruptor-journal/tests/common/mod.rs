@@ -2,12 +2,16 @@
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 pub(crate) mod large;
+mod scratch;
 pub(crate) mod small_disk;
 
 use std::path::{Path, PathBuf};
 
 use disruptor_journal::{Error, Journal, Options, Reader, Sequence};
 use disruptor_pipeline::{Handler, HandlerResult};
+use testkit::{remove_file, write_file};
+
+pub(crate) use scratch::*;
 
 /// The smallest segment size, so that a test uses many segments.
 pub(crate) const SMALL: u64 = Options::SMALLEST_SEGMENT;
@@ -52,6 +56,36 @@ pub(crate) fn read(directory: &Path) -> Result<Vec<Vec<u8>>, Error> {
     Ok(events?.into_iter().map(|(_, bytes)| bytes).collect())
 }
 
+/// Like [`read`], for a journal that must be intact.
+#[track_caller]
+pub(crate) fn read_whole(directory: &Path) -> Vec<Vec<u8>> {
+    read(directory).expect("the journal is whole")
+}
+
+pub(crate) trait Appending {
+    /// Like [`append`], for a write that must succeed.
+    fn append_events(&mut self, sequences: std::ops::Range<Sequence>);
+}
+
+impl Appending for Journal {
+    #[track_caller]
+    fn append_events(&mut self, sequences: std::ops::Range<Sequence>) {
+        append(self, sequences).expect("appended");
+    }
+}
+
+pub(crate) trait Opening {
+    /// Opens a journal, or fails the test.
+    fn opened(self, directory: impl AsRef<Path>) -> Journal;
+}
+
+impl Opening for Options {
+    #[track_caller]
+    fn opened(self, directory: impl AsRef<Path>) -> Journal {
+        self.open(directory.as_ref()).expect("opened")
+    }
+}
+
 /// Returns the events with these sequences.
 pub(crate) fn events(sequences: std::ops::Range<Sequence>) -> Vec<Vec<u8>> {
     sequences.map(event).collect()
@@ -93,8 +127,13 @@ pub(crate) fn copy(from: &Path, to: &Path) {
 
 /// Creates a directory for one test. It is in memory if possible, because these tests don't simulate power
 /// failures.
-pub(crate) fn scratch() -> tempfile::TempDir {
-    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).expect("a directory")
+pub(crate) fn scratch() -> Scratch {
+    tempfile::tempdir_in("/dev/shm").map_or_else(|_| new_directory(), Scratch)
+}
+
+/// A directory on a disk, where direct I/O needs aligned memory and offsets.
+pub(crate) fn scratch_on_disk() -> Scratch {
+    Scratch(tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory"))
 }
 
 /// Replaces a journal's files with those of a copy.
@@ -102,7 +141,7 @@ pub(crate) fn restore(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(to).expect("the journal") {
         let path = entry.expect("an entry").path();
         if path.extension().is_some() {
-            std::fs::remove_file(path).expect("removed");
+            remove_file(path);
         }
     }
     copy(from, to);
@@ -110,13 +149,13 @@ pub(crate) fn restore(from: &Path, to: &Path) {
 
 /// Call this when tearing a write that has in fact been synced. A torn one never gets into the progress file.
 pub(crate) fn forget_progress(directory: &Path) {
-    std::fs::write(directory.join("progress"), "").expect("written");
+    write_file(directory.join("progress"), "");
 }
 
 /// Simulates a crash: drops the journal, but leaves its files as they were before the drop.
 pub(crate) fn crash(journal: Journal, directory: &Path) {
     let image = scratch();
-    copy(directory, image.path());
+    copy(directory, &image);
     drop(journal);
-    restore(image.path(), directory);
+    restore(&image, directory);
 }

@@ -3,7 +3,7 @@
 use disruptor_journal::{BoxError, Decode, Encode, Encoder, Journal};
 use disruptor_pipeline::disruptor;
 
-use crate::common::{read, small};
+use crate::common::{Opening, new_directory, read_whole, small};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Deposit {
@@ -31,20 +31,20 @@ impl Decode for Deposit {
 
 /// Returns a journal with three events and a snapshot of the first, all in version 1.
 fn of_first_build(directory: &std::path::Path) -> Journal {
-    let mut journal = small().open(directory).expect("opened");
+    let mut journal = small().opened(directory);
     for amount in [10, 20, 30] {
         journal.append(&[1_u8, amount], true).expect("written");
     }
     journal.snapshots().expect("open").save(1, &[1, 10]).expect("saved");
     journal.close().expect("closed");
-    small().open(directory).expect("opened")
+    small().opened(directory)
 }
 
 #[test]
 fn a_newer_build_resumes_from_an_old_snapshot_and_old_events() {
     for is_closure in [false, true] {
-        let scratch = tempfile::tempdir().expect("a directory");
-        let mut journal = of_first_build(scratch.path());
+        let scratch = new_directory();
+        let mut journal = of_first_build(&scratch);
         let snapshot = journal.snapshots().expect("open").latest().expect("whole").expect("saved");
         let mut total = Deposit::default();
         total.decode(&snapshot.state).expect("version 1 is known");
@@ -69,15 +69,15 @@ fn a_newer_build_resumes_from_an_old_snapshot_and_old_events() {
             feed!(disruptor! { event: Deposit; < journal -> business > });
         }
         assert_eq!(total.amount, 65);
-        let stored = read(scratch.path()).expect("whole");
+        let stored = read_whole(&scratch);
         assert_eq!(stored, [&[1, 10][..], &[1, 20], &[1, 30], &[2, 5, 9]]);
     }
 }
 
 #[test]
 fn a_new_event_before_the_replay_is_still_noticed() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut journal = of_first_build(scratch.path());
+    let scratch = new_directory();
+    let mut journal = of_first_build(&scratch);
     let mut replay = journal.resume(0).expect("there");
     let (go, waits) = std::sync::mpsc::channel::<()>();
     // Blocks the journal's stage until the replay has finished.

@@ -1,12 +1,12 @@
 //! After any sequence of writes, crashes and reopens, a journal must have the same events as an in-memory
 //! model.
 
-use std::fs;
 use std::ops::Range;
 
-use crate::common::{self, append, crash, event, events, read, small};
+use crate::common::{self, append, crash, event, events, read_whole, small};
 use disruptor_journal::{Check, Reader, Sequence, SyncPolicy, tools};
 use proptest::prelude::*;
+use testkit::{read_file, write_file};
 
 /// An operation on a journal.
 #[derive(Clone, Debug)]
@@ -96,12 +96,12 @@ proptest! {
                     tools::inspect(directory, keep).expect("whole");
                     let (path, offset, frame) = frames.last().expect("a mark").clone();
                     if frame.first >= last.start && frame.count > 0 {
-                        let mut bytes = fs::read(&path).expect("there");
+                        let mut bytes = read_file(&path);
                         let size = frame.size() as usize;
                         let kept = size - 1 - lost as usize % size;
                         bytes[offset as usize + kept..][..size - kept].fill(0);
-                        let is_torn = bytes != fs::read(&path).expect("there");
-                        fs::write(&path, bytes).expect("written");
+                        let is_torn = bytes != read_file(&path);
+                        write_file(&path, bytes);
                         if is_torn {
                             common::forget_progress(directory);
                             written = frame.first;
@@ -110,10 +110,10 @@ proptest! {
                     }
                 }
             }
-            prop_assert_eq!(read(directory).expect("whole")[..].len() as Sequence >= last.start, true);
+            prop_assert_eq!(read_whole(directory)[..].len() as Sequence >= last.start, true);
         }
         drop(journal);
-        let found = read(directory).expect("whole");
+        let found = read_whole(directory);
         prop_assert!((written..=most.max(written)).contains(&(found.len() as Sequence)));
         written = found.len() as Sequence;
         prop_assert_eq!(found, events(0..written));

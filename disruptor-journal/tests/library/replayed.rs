@@ -6,12 +6,12 @@ use disruptor_journal::Reader;
 use disruptor_pipeline::dynamic::Stage;
 use disruptor_pipeline::{Builder, Sequence, disruptor, is_replayed};
 
-use crate::common::small;
+use crate::common::{Opening, Scratch, new_directory, small};
 
 /// Returns a folder with a journal of three events.
-fn three_events() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().expect("a folder");
-    let mut journal = small().open(folder.path()).expect("it opens");
+fn three_events() -> Scratch {
+    let folder = new_directory();
+    let mut journal = small().opened(&folder);
     (0..3_u64).for_each(|event| journal.append(&event, true).expect("written"));
     journal.close().expect("it closes");
     folder
@@ -20,7 +20,7 @@ fn three_events() -> tempfile::TempDir {
 #[test]
 fn only_the_events_of_a_replay_are_marked() {
     let folder = three_events();
-    let mut journal = small().open(folder.path()).expect("it opens");
+    let mut journal = small().opened(&folder);
     let mut replay = journal.resume(1).expect("they are there");
     let mut seen = Vec::new();
     let look = |event: &u64, sequence, _| seen.push((*event, is_replayed(sequence)));
@@ -38,7 +38,7 @@ fn only_the_events_of_a_replay_are_marked() {
 #[test]
 fn live_events_between_replays_and_after_a_failed_one_stay_live() {
     let folder = three_events();
-    let replay = || Reader::open(folder.path()).and_then(|reader| reader.replay(0)).expect("they are there");
+    let replay = || Reader::open(&folder).and_then(|reader| reader.replay(0)).expect("they are there");
     let (send, seen) = mpsc::channel();
     let look = move |event: &u64, sequence: Sequence, _: bool| send.send((*event, is_replayed(sequence)));
     let mut builder = Builder::single(4, || 0_u64);
@@ -56,7 +56,7 @@ fn live_events_between_replays_and_after_a_failed_one_stay_live() {
 #[test]
 fn effects_get_only_live_events_and_states_get_all() {
     let folder = three_events();
-    let mut journal = small().open(folder.path()).expect("it opens");
+    let mut journal = small().opened(&folder);
     let mut replay = journal.resume(0).expect("they are there");
     let (seen, (send, sent)) = (Vec::new(), mpsc::channel());
     let (mail, audit) = (send.clone(), move |event: &u64| send.send(event + 100));

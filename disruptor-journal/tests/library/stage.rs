@@ -3,19 +3,15 @@
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::common::{FailsOnce, small};
+use crate::common::{FailsOnce, Opening, new_directory, scratch, small};
 use disruptor_journal::{Error, Journal, Reader, Sequence};
 use disruptor_pipeline::{All, BoxError, Handler, HandlerResult, Publisher, disruptor};
-use testkit::within;
+use testkit::{Locked, within};
 
 #[derive(Default)]
 struct Order {
     raw: Vec<u8>,
     total: u64,
-}
-
-fn scratch() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a directory")
 }
 
 fn read(directory: &std::path::Path) -> Vec<Vec<u8>> {
@@ -49,8 +45,8 @@ impl<J: Handler<Vec<u8>>> Handler<Vec<u8>> for WatchedJournal<J> {
 #[test]
 fn a_journal_writes_the_same_as_closure_and_as_handler() {
     within("a listed stage", || {
-        let scratch = scratch();
-        let mut journal = small().open(scratch.path().join("listed")).expect("opened");
+        let scratch = new_directory();
+        let mut journal = small().opened(scratch.join("listed"));
         let pipeline = disruptor! {
             event: Order;
             ring: 64;
@@ -70,7 +66,7 @@ fn a_journal_writes_the_same_as_closure_and_as_handler() {
         assert_eq!(journal.durable(), 1000);
         journal.close().expect("closed");
 
-        let journal = small().open(scratch.path().join("handler")).expect("opened");
+        let journal = small().opened(scratch.join("handler"));
         let (mut producer, running) =
             disruptor! { event: Vec<u8>; ring: 64; < journal > }.spawn().expect("started");
         for value in 0..1000_u32 {
@@ -79,17 +75,17 @@ fn a_journal_writes_the_same_as_closure_and_as_handler() {
         drop(producer);
         running.join().expect("all went well").journal.close().expect("closed");
         let expected: Vec<_> = (0..1000_u32).map(|value| value.to_le_bytes().to_vec()).collect();
-        assert_eq!(read(&scratch.path().join("listed")), expected);
-        assert_eq!(read(&scratch.path().join("handler")), expected);
+        assert_eq!(read(&scratch.join("listed")), expected);
+        assert_eq!(read(&scratch.join("handler")), expected);
     });
 }
 
 #[test]
 fn later_stages_see_only_durable_events() {
     within("a later stage", || {
-        let scratch = scratch();
+        let scratch = new_directory();
         let durable = Arc::new(AtomicI64::new(0));
-        let journal = small().open(scratch.path()).expect("opened");
+        let journal = small().opened(&scratch);
         let journal = WatchedJournal { journal, durable: Arc::clone(&durable), look: Journal::durable };
         let after = move |_: &Vec<u8>, sequence: Sequence, _: bool| {
             assert!(sequence < durable.load(Ordering::Acquire), "{sequence} is not durable");
@@ -111,9 +107,9 @@ fn an_encoding_error_hides_its_whole_batch_under_every_policy() {
     macro_rules! fails_under {
         ($($policy:tt)*) => {
             within(stringify!($($policy)*), || {
-                let scratch = scratch();
+                let scratch = new_directory();
                 let seen = Arc::new(Mutex::new(Vec::new()));
-                let journal = small().open(scratch.path()).expect("opened").with(
+                let journal = small().opened(&scratch).with(
                     |event: &u64, into: &mut disruptor_journal::Encoder<'_>| -> Result<(), BoxError> {
                         into.put(&event.to_le_bytes());
                         if *event == 25 { Err("no such order".into()) } else { Ok(()) }
@@ -121,7 +117,7 @@ fn an_encoding_error_hides_its_whole_batch_under_every_policy() {
                 );
                 let after = {
                     let seen = Arc::clone(&seen);
-                    move |event: &u64, _: Sequence, _: bool| seen.lock().expect("not poisoned").push(*event)
+                    move |event: &u64, _: Sequence, _: bool| seen.locked().push(*event)
                 };
                 let pipeline = disruptor! {
                     event: u64;
@@ -149,11 +145,11 @@ fn an_encoding_error_hides_its_whole_batch_under_every_policy() {
                 );
                 let disruptor_pipeline::Cause::Error(cause) = failure.cause() else { panic!("an error") };
                 assert!(cause.downcast_ref::<Error>().is_some(), "as it was given: {cause:?}");
-                let seen = seen.lock().expect("not poisoned");
+                let seen = seen.locked();
                 // The failing batch begins at a multiple of ten.
                 assert!(seen.len() <= 20 && seen.len() % 10 == 0, "{seen:?}");
                 assert!(seen.iter().copied().eq(0..seen.len() as u64));
-                assert_eq!(read(scratch.path()).len(), seen.len(), "what is seen is there, and no more");
+                assert_eq!(read(&scratch).len(), seen.len(), "what is seen is there, and no more");
             });
         };
     }
@@ -167,8 +163,8 @@ fn an_encoding_error_hides_its_whole_batch_under_every_policy() {
 fn a_retried_batch_is_written_once() {
     within("a retried batch", || {
         for flaky in 0..15 {
-            let scratch = scratch();
-            let journal = small().open(scratch.path()).expect("opened");
+            let scratch = new_directory();
+            let journal = small().opened(&scratch);
             let handlers = All((journal, FailsOnce(Some(flaky))));
             let pipeline = disruptor! {
                 event: u64;
@@ -189,7 +185,7 @@ fn a_retried_batch_is_written_once() {
             drop(producer);
             drop(running.join().expect("it was retried"));
             let expected: Vec<_> = (0..15_u64).map(|value| value.to_le_bytes().to_vec()).collect();
-            assert_eq!(read(scratch.path()), expected, "failed at {flaky}");
+            assert_eq!(read(&scratch), expected, "failed at {flaky}");
         }
     });
 }
@@ -199,8 +195,8 @@ fn a_retried_batch_is_written_once() {
 #[test]
 fn a_batch_whose_end_the_journal_missed_is_an_error() {
     within("a missed end", || {
-        let scratch = scratch();
-        let journal = small().open(scratch.path()).expect("opened");
+        let scratch = new_directory();
+        let journal = small().opened(&scratch);
         let handlers = All((
             |_: &u64, sequence: Sequence, _: bool| if sequence == 4 { Err("no") } else { Ok(()) },
             journal,
@@ -223,10 +219,10 @@ fn a_batch_whose_end_the_journal_missed_is_an_error() {
 #[test]
 fn a_pipeline_replays_its_journal_and_continues_with_new_events() {
     within("a resumed pipeline", || {
-        let scratch = scratch();
+        let scratch = new_directory();
         let mut state = Vec::new();
         for run in 0..4_u64 {
-            let mut journal = small().open(scratch.path()).expect("opened");
+            let mut journal = small().opened(&scratch);
             let snapshots = journal.snapshots().expect("open");
             // Every second run begins with a snapshot.
             let snapshot = snapshots.latest().expect("whole").filter(|_| run % 2 == 1);
@@ -246,11 +242,11 @@ fn a_pipeline_replays_its_journal_and_continues_with_new_events() {
                 .expect("all went well");
             state.extend((0..500).map(|value| (run + value) as u8));
             assert_eq!(rebuilt, state, "run {run}");
-            let journaled = read(scratch.path());
+            let journaled = read(&scratch);
             assert_eq!(journaled.len(), state.len(), "nothing is written twice");
             assert!(journaled.iter().zip(&state).all(|(event, value)| event == &vec![*value; 5]));
             if run % 2 == 0 {
-                let journal = small().open(scratch.path()).expect("opened");
+                let journal = small().opened(&scratch);
                 let snapshots = journal.snapshots().expect("open");
                 snapshots.save(state.len() as Sequence, &state).expect("saved");
             }
@@ -261,9 +257,9 @@ fn a_pipeline_replays_its_journal_and_continues_with_new_events() {
 #[test]
 fn publishing_before_the_replay_is_an_error_and_loses_no_event() {
     within("publishing before the replay", || {
-        let scratch = scratch();
+        let scratch = new_directory();
         {
-            let journal = small().open(scratch.path()).expect("opened");
+            let journal = small().opened(&scratch);
             let (mut producer, running) =
                 disruptor! { event: Vec<u8>; < journal > }.spawn().expect("started");
             for value in 0..20 {
@@ -273,7 +269,7 @@ fn publishing_before_the_replay_is_an_error_and_loses_no_event() {
             running.join().expect("all went well");
         }
         for (replayed, first_live) in [(0, 0), (7, 7), (19, 19), (7, 99)] {
-            let mut journal = small().open(scratch.path()).expect("opened");
+            let mut journal = small().opened(&scratch);
             let mut replay = journal.resume(0).expect("there");
             let (mut producer, running) =
                 disruptor! { event: Vec<u8>; < journal > }.spawn().expect("started");
@@ -285,7 +281,7 @@ fn publishing_before_the_replay_is_an_error_and_loses_no_event() {
             drop(producer);
             let failure = running.join().err().expect("it is not the event that is due").to_string();
             assert!(failure.contains("differs from the one in the journal"), "{failure}");
-            assert_eq!(read(scratch.path()).len(), 20);
+            assert_eq!(read(&scratch).len(), 20);
         }
     });
 }
@@ -294,13 +290,13 @@ fn publishing_before_the_replay_is_an_error_and_loses_no_event() {
 fn after_a_replay_that_missed_the_stage_no_new_event_passes_unstored() {
     within("a replay that misses the stage", || {
         for is_closure in [false, true] {
-            let scratch = scratch();
-            let mut journal = small().open(scratch.path()).expect("opened");
+            let scratch = new_directory();
+            let mut journal = small().opened(&scratch);
             for order in 0..20_u64 {
                 journal.append(&order, true).expect("written");
             }
             drop(journal);
-            let mut journal = small().open(scratch.path()).expect("opened");
+            let mut journal = small().opened(&scratch);
             let mut replay = journal.resume(0).expect("there");
             let rebuild = disruptor! { event: u64; book(&*) = |_| {}; < book > };
             rebuild.run(|producer| replay.replay_into(producer).expect("replayed")).expect("all went well");
@@ -345,8 +341,8 @@ fn encode_or_panic(number: &u64, into: &mut disruptor_journal::Encoder<'_>) -> R
 #[test]
 fn a_new_pipeline_continues_without_the_batch_whose_encoder_panicked() {
     within("a panic in an encoder", || {
-        let scratch = crate::common::scratch();
-        let mut journal = Journal::open(scratch.path()).expect("opened");
+        let scratch = scratch();
+        let mut journal = Journal::open(&scratch).expect("opened");
         let mut seen = Vec::new();
         for numbers in [50..52_u64, 13..14, 60..62, 12..14, 70..72, 0..14, 80..82, 13..14] {
             let pipeline = disruptor! {
@@ -363,14 +359,14 @@ fn a_new_pipeline_continues_without_the_batch_whose_encoder_panicked() {
             assert_eq!(ran.is_err(), has_bug);
         }
         journal.close().expect("closed");
-        assert!(seen.len() == 8 && read(scratch.path()) == seen);
+        assert!(seen.len() == 8 && read(&scratch) == seen);
     });
 }
 
 #[test]
 fn a_caller_that_catches_the_panic_of_an_encoder_cannot_end_the_batch() {
-    let scratch = crate::common::scratch();
-    let mut journal = small().open(scratch.path()).expect("opened");
+    let scratch = scratch();
+    let mut journal = small().opened(&scratch);
     journal.append(b"kept", true).expect("appended");
     journal.append(b"discarded", false).expect("appended");
     let append =
@@ -378,14 +374,14 @@ fn a_caller_that_catches_the_panic_of_an_encoder_cannot_end_the_batch() {
     assert!(std::panic::catch_unwind(append).is_err());
     assert!(matches!(journal.append(b"last", true), Err(Error::Failed(_))));
     drop(journal);
-    assert_eq!(read(scratch.path()), [b"kept"]);
+    assert_eq!(read(&scratch), [b"kept"]);
 }
 
 #[test]
 fn a_panic_in_a_closure_around_the_stage_discards_its_batch() {
     within("a panic around the stage", || {
-        let scratch = crate::common::scratch();
-        let mut journal = Journal::open(scratch.path()).expect("opened");
+        let scratch = scratch();
+        let mut journal = Journal::open(&scratch).expect("opened");
         // The third batch is so large that some of it is written before the panic.
         for numbers in [11..15_u8, 20..22, 0..15, 30..32] {
             let mut stage = journal.stage();
@@ -415,7 +411,7 @@ fn a_panic_in_a_closure_around_the_stage_discards_its_batch() {
             journal.stage()(&[number][..], end_of_batch).expect("appended");
         }
         journal.close().expect("closed");
-        let numbers: Vec<_> = read(scratch.path()).iter().map(|event| event[0]).collect();
+        let numbers: Vec<_> = read(&scratch).iter().map(|event| event[0]).collect();
         assert_eq!(numbers, [20, 21, 30, 31, 50, 51]);
     });
 }

@@ -5,8 +5,10 @@ use std::path::Path;
 
 use disruptor_journal::tools::Truncation;
 use disruptor_journal::{Error, Journal, Options, Tail};
+use testkit::{read_file, remove_file, write_file};
 
 use crate::common;
+use crate::common::{Opening, new_directory};
 
 fn read(tail: &Tail) -> Vec<Vec<u8>> {
     let (mut follow, mut events) = (tail.follow(0).expect("nothing was removed"), Vec::new());
@@ -25,9 +27,9 @@ fn sizes(directory: &Path) -> u64 {
 
 #[test]
 fn a_journal_continues_after_each_suspension_across_segments() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     for (name, starts_small) in [("small", true), ("usual", false)] {
-        let (directory, options) = (scratch.path().join(name), Options::new().start_small(starts_small));
+        let (directory, options) = (scratch.join(name), Options::new().start_small(starts_small));
         let mut suspended = options.clone().open_suspended(&directory).expect("created");
         let (tail, mut written) = (suspended.tail(), Vec::new());
         for round in 0..24_usize {
@@ -55,17 +57,17 @@ fn a_journal_continues_after_each_suspension_across_segments() {
 
 #[test]
 fn a_journal_that_starts_small_has_one_small_segment() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut journal = Options::new().start_small(true).open(scratch.path()).expect("created");
+    let scratch = new_directory();
+    let mut journal = Options::new().start_small(true).opened(&scratch);
     journal.append(&b"sell"[..], true).expect("written");
     assert!(!journal.is_preparing());
-    assert!(sizes(scratch.path()) < 65 << 10);
+    assert!(sizes(&scratch) < 65 << 10);
 }
 
 #[test]
 fn a_suspended_journal_neither_reads_nor_writes_another_journal_at_its_path() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let directory = scratch.path().join("day");
+    let scratch = new_directory();
+    let directory = scratch.join("day");
     let suspended = Options::new().open_suspended(&directory).expect("created");
     fs::remove_dir_all(&directory).expect("removed");
     let mut other = Journal::open(&directory).expect("created");
@@ -80,10 +82,10 @@ fn a_suspended_journal_neither_reads_nor_writes_another_journal_at_its_path() {
 
 #[test]
 fn a_suspended_journal_without_segments_is_damaged() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let suspended = Options::new().open_suspended(scratch.path()).expect("created");
-    for segment in common::segments(scratch.path()) {
-        fs::remove_file(segment).expect("removed");
+    let scratch = new_directory();
+    let suspended = Options::new().open_suspended(&scratch).expect("created");
+    for segment in common::segments(&scratch) {
+        remove_file(segment);
     }
     let error = suspended.tail().follow(0).expect_err("it has no segment");
     assert_eq!(error.damaged_file(), Some(scratch.path()), "{error}");
@@ -91,60 +93,60 @@ fn a_suspended_journal_without_segments_is_damaged() {
 
 #[test]
 fn a_segment_that_was_overwritten_by_a_backup_is_not_continued() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let suspended = Options::new().open_suspended(scratch.path()).expect("created");
-    let segment = scratch.path().join("00000000000000000001.segment");
-    let backup = fs::read(&segment).expect("readable");
+    let scratch = new_directory();
+    let suspended = Options::new().open_suspended(&scratch).expect("created");
+    let segment = scratch.join("00000000000000000001.segment");
+    let backup = read_file(&segment);
     let mut journal = suspended.reopen().expect("reopened");
     journal.append(&b"sell"[..], true).expect("written");
     let suspended = journal.suspend().expect("suspended");
-    fs::write(&segment, backup).expect("restored");
+    write_file(&segment, backup);
     assert!(suspended.reopen().expect_err("replaced").to_string().contains("removed or replaced"));
 }
 
 #[test]
 fn an_unlocked_journal_reopens_only_if_no_other_writer_came() {
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let unlocked = || {
-        drop(Journal::open(scratch.path()).expect("opened"));
+        drop(Journal::open(&scratch).expect("opened"));
         // Modification times have a coarse resolution, so make sure that the next write changes them.
-        for entry in fs::read_dir(scratch.path()).expect("listed") {
+        for entry in fs::read_dir(&scratch).expect("listed") {
             let file = fs::File::open(entry.expect("an entry").path()).expect("opened");
             file.set_modified(std::time::UNIX_EPOCH).expect("set");
         }
-        let mut suspended = Options::new().open_suspended(scratch.path()).expect("opened");
+        let mut suspended = Options::new().open_suspended(&scratch).expect("opened");
         suspended.unlock();
         suspended
     };
     let journal = unlocked().reopen().expect("reopened");
-    assert!(matches!(Journal::open(scratch.path()), Err(Error::Locked { .. })));
+    assert!(matches!(Journal::open(&scratch), Err(Error::Locked { .. })));
     drop(journal);
 
-    let (suspended, other) = (unlocked(), Journal::open(scratch.path()).expect("the lock is free"));
+    let (suspended, other) = (unlocked(), Journal::open(&scratch).expect("the lock is free"));
     assert!(matches!(suspended.reopen(), Err(Error::Locked { .. })));
     drop(other);
 
-    let (suspended, mut other) = (unlocked(), Journal::open(scratch.path()).expect("the lock is free"));
+    let (suspended, mut other) = (unlocked(), Journal::open(&scratch).expect("the lock is free"));
     other.append(&b"sell"[..], true).expect("written");
     drop(other);
     assert!(suspended.reopen().is_err());
-    assert_eq!(read(&Journal::open(scratch.path()).expect("intact").tail()), [b"sell"]);
+    assert_eq!(read(&Journal::open(&scratch).expect("intact").tail()), [b"sell"]);
 }
 
 #[test]
 fn a_suspended_journal_keeps_other_writers_out_without_its_lock_file() {
-    let scratch = tempfile::tempdir().expect("a directory");
-    let mut suspended = Options::new().open_suspended(scratch.path()).expect("created");
+    let scratch = new_directory();
+    let mut suspended = Options::new().open_suspended(&scratch).expect("created");
     for _ in 0..2 {
-        fs::remove_file(scratch.path().join("lock")).expect("removed");
+        remove_file(scratch.join("lock"));
         // The first attempt leaves a new lock file for the second.
-        assert!(matches!(Truncation::plan(scratch.path(), Some(0)), Err(Error::Locked { .. })));
-        assert!(matches!(Journal::open(scratch.path()), Err(Error::Locked { .. })));
+        assert!(matches!(Truncation::plan(&scratch, Some(0)), Err(Error::Locked { .. })));
+        assert!(matches!(Journal::open(&scratch), Err(Error::Locked { .. })));
         let mut journal = suspended.reopen().expect("reopened");
         journal.append(&b"sell"[..], true).expect("written");
         suspended = journal.suspend().expect("suspended");
     }
-    fs::remove_file(scratch.path().join("lock")).expect("removed");
+    remove_file(scratch.join("lock"));
     drop(suspended);
-    assert_eq!(Journal::open(scratch.path()).expect("the lock is free").next_sequence(), 2);
+    assert_eq!(Journal::open(&scratch).expect("the lock is free").next_sequence(), 2);
 }

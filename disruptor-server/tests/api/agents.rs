@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use crate::client::{Json, Requests, local, new_directory};
+use crate::client::{Json, Requests, Starting, local, new_directory};
 use disruptor_engine::{AgentOptions, Context, Engine};
 
 #[test]
@@ -16,9 +16,9 @@ fn agents_of_the_program_are_listed_and_restarted() {
         |_: &u64, _: &mut Context<'_, u64>| Ok(())
     });
     let engine = Arc::new(Engine::<u64>::builder().agent(risk).start().expect("started"));
-    let server = local(scratch.path()).agents(Arc::clone(&engine));
-    let server = server.start().expect("started");
-    let agent = || server.get("/api/v1/agents").expect(200).json()[0].clone();
+    let server = local(&scratch).agents(Arc::clone(&engine));
+    let server = server.started();
+    let agent = || server.get("/api/v1/agents").ok_json()[0].clone();
     assert_eq!((&agent()["name"], &agent()["state"]), (&"risk".into(), &"running".into()));
     creations.recv_timeout(Duration::from_secs(60)).expect("it was created");
     server.send("POST /api/v1/agents/risk/restart", b"").expect(202);

@@ -1,19 +1,20 @@
 //! Requests from browsers, sent directly or through a proxy that replaces `Host`.
 
 use disruptor_server::{Role, Token};
+use testkit::write_file;
 
-use crate::client::{EVENTS, Requests, local, new_directory, start_fresh};
+use crate::client::{EVENTS, Requests, Starting, local, new_directory, start_fresh};
 
 const SAME_ORIGIN: &str = "Sec-Fetch-Site: same-origin";
 
 #[test]
 fn pages_of_an_allowed_origin_can_read_errors_and_use_every_method() {
     let scratch = new_directory();
-    let file = scratch.path().join("config.toml");
-    std::fs::write(&file, "server.origins = ['https://shop.example']\n").expect("written");
+    let file = scratch.join("config.toml");
+    write_file(&file, "server.origins = ['https://shop.example']\n");
     let (secret, token) = Token::generate("shop", Role::Read).expect("random");
-    let builder = local(scratch.path().join("data"));
-    let server = builder.config(&file).token(token).start().expect("started");
+    let builder = local(scratch.join("data"));
+    let server = builder.config(&file).token(token).started();
     let (origin, token) = ("Origin: https://shop.example", format!("Authorization: BEARER {secret}"));
     for (method, header, status) in [("GET", "Accept: */*", 401), ("POST", &token, 403), ("GET", &token, 404)]
     {

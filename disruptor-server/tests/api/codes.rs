@@ -71,7 +71,7 @@ fn each_problem_of_a_definition_has_its_code() {
         ),
     ];
     for (definition, expected) in cases {
-        let validity = server.curl("/api/v1/validate", definition).expect(200).json();
+        let validity = server.curl("/api/v1/validate", definition).ok_json();
         let codes: Vec<_> =
             validity["problems"].as_array().expect("a list").iter().map(|it| &it["code"]).collect();
         assert_eq!(json!(codes), json!(expected), "{validity}");

@@ -9,9 +9,9 @@ use std::time::Duration;
 use disruptor_server::pipeline::{Event, Verdict};
 use rustix::process::{Signal, getpid, kill_process};
 use serde_json::{Value, json};
-use testkit::{Process, until, within};
+use testkit::{Process, remove_file, until, within, write_file};
 
-use crate::client::{Json, Requests, curl, get, local, new_directory, try_call};
+use crate::client::{Json, Requests, Scratch, Starting, curl, get, local, new_directory, try_call};
 
 mod service;
 
@@ -26,7 +26,7 @@ fn overflow(depth: u64) -> u64 {
 /// Carries out the command in the event, but only if the file `armed` exists and the file `fixed` doesn't.
 fn obey(directory: &Path, order: &[u8]) {
     while !directory.join("armed").exists() || order == b"\"block\"" && !directory.join("fixed").exists() {
-        fs::write(directory.join(format!("at-{}", order.len())), "").expect("written");
+        write_file(directory.join(format!("at-{}", order.len())), "");
         std::thread::sleep(Duration::from_millis(5));
     }
     match order {
@@ -63,15 +63,15 @@ fn child() {
     if directory.join("service").exists() {
         server = service::add_to(server, &directory);
     }
-    let server = server.start().expect("started");
-    fs::write(directory.join("address"), format!("{}\n", server.address())).expect("written");
+    let server = server.started();
+    write_file(directory.join("address"), format!("{}\n", server.address()));
     server.run().expect("stopped");
 }
 
 /// Restarts the server whenever it has died, as systemd does.
 struct Supervised {
     child: Process,
-    scratch: tempfile::TempDir,
+    scratch: Scratch,
     deaths: usize,
 }
 
@@ -88,8 +88,8 @@ impl Supervised {
         Self::start_in(new_directory(), pipelines)
     }
 
-    fn start_in(scratch: tempfile::TempDir, pipelines: &[(&str, &str)]) -> Self {
-        let mut server = Self { child: spawn(scratch.path()), scratch, deaths: 0 };
+    fn start_in(scratch: Scratch, pipelines: &[(&str, &str)]) -> Self {
+        let mut server = Self { child: spawn(&scratch), scratch, deaths: 0 };
         server.until("the server listens", |_| true);
         let address = server.address().expect("it listens");
         for (name, events) in pipelines {
@@ -102,7 +102,7 @@ impl Supervised {
     }
 
     fn create(&self, file: &str) {
-        fs::write(self.scratch.path().join(file), "").expect("written");
+        write_file(self.scratch.path().join(file), "");
     }
 
     fn address(&self) -> Option<SocketAddr> {
@@ -188,7 +188,7 @@ fn an_operators_kills_make_no_dead_letter() {
         for _ in 0..3 {
             server.until("the stage is in the event", |_| sign.exists());
             server.child.kill();
-            fs::remove_file(&sign).expect("removed");
+            remove_file(&sign);
         }
         server.create("fixed");
         server.until("the stage continues", |address| stage(address, "orders")["lag"] == 0);
@@ -216,7 +216,7 @@ fn a_stage_halts_if_it_crashes_on_every_event_or_when_it_starts() {
 fn a_healthy_server_writes_no_markers_and_leaves_no_trace() {
     within("a healthy server writes no markers", || {
         let scratch = new_directory();
-        let (log, own) = (scratch.path().join(".running"), scratch.path().join(".running"));
+        let (log, own) = (scratch.join(".running"), scratch.join(".running"));
         let make = move || {
             let log = own.clone();
             move |_: &Event<'_>| {
@@ -224,8 +224,8 @@ fn a_healthy_server_writes_no_markers_and_leaves_no_trace() {
                 Ok(if is_blank { Verdict::Pass } else { Verdict::Reject("marked".to_owned()) })
             }
         };
-        let builder = local(scratch.path()).stage("look", make);
-        let server = builder.start().expect("started");
+        let builder = local(&scratch).stage("look", make);
+        let server = builder.started();
         server.curl("/api/v1/disruptor", r#"{"name": "a", "flow": "< look >"}"#).expect(201);
         server.curl("/api/v1/disruptor/a/events?until=look", "1").expect(200);
         assert_eq!(stage(server.address(), "a")["counts"]["passed"], 1);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use disruptor_server::Server;
 use serde_json::{Value, json};
-use testkit::{LONG, until};
+use testkit::{LONG, Locked, read_file, until, write_file};
 
 use crate::client::{EVENTS, Json, Requests, new_directory};
 
@@ -32,7 +32,7 @@ fn publish_with_key(server: SocketAddr) -> Value {
 
 /// Gives a pipeline every kind of file.
 fn fill(server: SocketAddr, input: &Path) {
-    fs::write(input, "{\"n\": 1}\n{\"n\": 2}\n").expect("written");
+    write_file(input, "{\"n\": 1}\n{\"n\": 2}\n");
     let definition = json!({
         "name": "orders",
         "stages": {"check": {"filter": ".n + 1 > 1"}},
@@ -46,7 +46,7 @@ fn fill(server: SocketAddr, input: &Path) {
         server.curl(&format!("{EVENTS}?key=a&until=check"), event.to_string());
     }
     server.send(&format!("PUT {ORDERS}/groups/work"), b"{}").expect(201);
-    let pulled = server.curl(&format!("{ORDERS}/groups/work/pull?max=2"), "").expect(200).json();
+    let pulled = server.curl(&format!("{ORDERS}/groups/work/pull?max=2"), "").ok_json();
     let ack = json!({"sequences": [0, 1], "lease": pulled["lease"]});
     server.curl(&format!("{ORDERS}/groups/work/ack"), ack.to_string()).expect(200);
 }
@@ -89,7 +89,7 @@ fn list_changes(data: &Path, directory: &Path, changes: &mut Vec<Change>) {
         add("is missing".to_owned(), None);
         // It only takes up room, in hundreds of blocks.
         let limit = if file == Path::new(".reserve") { 1 } else { usize::MAX };
-        let bytes = fs::read(&path).expect("readable");
+        let bytes = read_file(&path);
         for (number, block) in bytes.chunks(BLOCK_BYTES).enumerate().take(limit) {
             // Blocks that were never written are left out, apart from the first one.
             let start = number * BLOCK_BYTES;
@@ -163,11 +163,11 @@ fn a_running_server_names_the_segment_in_which_a_bit_has_flipped() {
     let directory = new_directory();
     let scratch = directory.path();
     let config = json!({"server": {"scrub": {"interval": "1 ms"}}, "pipelines": [{"name": "orders"}]});
-    fs::write(scratch.join("server.json"), config.to_string()).expect("written");
+    write_file(scratch.join("server.json"), config.to_string());
     let server = start(scratch, &scratch.join("data")).expect("started");
     server.curl(EVENTS, "1").expect(200);
     let segment = scratch.join("data/orders/stream/journal/00000000000000000001.segment");
-    let bytes = fs::read(&segment).expect("readable");
+    let bytes = read_file(&segment);
     let last = bytes.iter().rposition(|byte| *byte != 0).expect("it has an event");
     let file = fs::File::options().write(true).open(&segment).expect("opened");
     file.write_all_at(&[bytes[last] ^ 1], last as u64).expect("written");
@@ -184,8 +184,7 @@ fn after_any_change_of_one_file_a_server_has_all_its_data_or_names_the_file() {
     let directory = new_directory();
     let scratch = directory.path();
     let data = scratch.join("data");
-    fs::write(scratch.join("server.json"), json!({"allow": {"read": [scratch]}}).to_string())
-        .expect("written");
+    write_file(scratch.join("server.json"), json!({"allow": {"read": [scratch]}}).to_string());
     let server = start(scratch, &data).expect("started");
     fill(server.address(), &scratch.join("input.ndjson"));
     server.stop(LONG).expect("nobody is busy");
@@ -197,14 +196,14 @@ fn after_any_change_of_one_file_a_server_has_all_its_data_or_names_the_file() {
     let mut changes = Vec::new();
     list_changes(&data, &data, &mut changes);
     let (changes, results) = (Mutex::new(changes), Mutex::new(Vec::new()));
-    let take_change = || changes.lock().expect("no panic").pop();
+    let take_change = || changes.locked().pop();
     thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {
                 while let Some(change) = take_change() {
                     let describe = |error| format!("{} {}: {error}", change.file.display(), change.what);
                     let result = check(scratch, &change, &expected).map_err(describe);
-                    results.lock().expect("no panic").push(result);
+                    results.locked().push(result);
                 }
             });
         }

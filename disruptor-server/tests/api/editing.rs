@@ -4,9 +4,9 @@ use std::net::TcpListener;
 
 use disruptor_server::Server;
 use serde_json::{Value, json};
-use testkit::until;
+use testkit::{until, write_file};
 
-use crate::client::{Json, Requests, Response, configured_in, local, new_directory};
+use crate::client::{Json, Requests, Response, Scratch, Starting, configured_in, local, new_directory};
 use crate::target::Target;
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
@@ -19,7 +19,7 @@ fn start(directory: &std::path::Path) -> (Server, TcpListener) {
     let orders = json!({"name": "orders", "stages": {"notify": {"http": notify}}});
     let config = json!({"allow": {"targets": allowed}, "pipelines": [orders]});
     let builder = configured_in(directory, "config.json", config.to_string());
-    (builder.start().expect("started"), target)
+    (builder.started(), target)
 }
 
 /// Sends the definition of `details` with its revision, after setting the value at `pointer`.
@@ -33,13 +33,13 @@ fn edit(server: &Server, details: &Value, pointer: &str, value: Value) -> Respon
 #[test]
 fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_url() {
     let scratch = new_directory();
-    let (server, target) = start(scratch.path());
+    let (server, target) = start(&scratch);
     let (url, secret) = ("/stages/notify/http/url", "/stages/notify/http/headers/authorization");
     let stored = || {
-        let text = std::fs::read_to_string(scratch.path().join("data/orders/pipeline.json")).expect("stored");
+        let text = std::fs::read_to_string(scratch.join("data/orders/pipeline.json")).expect("stored");
         serde_json::from_str::<Value>(&text).expect("JSON").pointer(secret).cloned().expect("a secret")
     };
-    let read = server.get(ORDERS).expect(200).json();
+    let read = server.get(ORDERS).ok_json();
     assert_eq!(read["definition"].pointer(secret), Some(&json!("***")));
 
     let other = format!("http://{}/b", target.local_addr().expect("bound"));
@@ -48,7 +48,7 @@ fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_url() {
     assert_eq!((&problem["code"], &problem["pointer"]), (&json!("missing_secret"), &json!(secret)));
     server.send(&format!("PUT {ORDERS}"), read["definition"].to_string()).expect(422);
 
-    let changed = edit(&server, &read, "/stages/notify/http/attempts", json!(3)).expect(200).json();
+    let changed = edit(&server, &read, "/stages/notify/http/attempts", json!(3)).ok_json();
     assert_eq!(stored(), "hunter2");
     edit(&server, &changed, secret, json!("hunter3")).expect(200);
     edit(&server, &changed, secret, json!("hunter4")).expect(412);
@@ -58,24 +58,24 @@ fn a_masked_secret_keeps_its_value_unless_it_would_go_to_another_url() {
 #[test]
 fn only_one_of_several_edits_of_the_same_revision_is_applied() {
     let scratch = new_directory();
-    let (server, _target) = &start(scratch.path());
-    let read = &server.get(ORDERS).expect(200).json();
+    let (server, _target) = &start(&scratch);
+    let read = &server.get(ORDERS).ok_json();
     let attempts = "/stages/notify/http/attempts";
     let statuses = std::thread::scope(|scope| {
         let editors = [1, 2, 3].map(|it| scope.spawn(move || edit(server, read, attempts, json!(it)).status));
         editors.map(|editor| editor.join().expect("a response"))
     });
-    let winner = server.get(ORDERS).expect(200).json()["definition"].pointer(attempts).cloned();
+    let winner = server.get(ORDERS).ok_json()["definition"].pointer(attempts).cloned();
     assert_eq!(statuses, [1, 2, 3].map(|it| if winner == Some(json!(it)) { 200 } else { 412 }));
 }
 
 #[test]
 fn a_revision_survives_a_restart_but_not_the_deletion_of_its_pipeline() {
     let scratch = new_directory();
-    let server = crate::client::start(scratch.path());
-    let read = server.get(ORDERS).expect(200).json();
+    let server = crate::client::start(&scratch);
+    let read = server.get(ORDERS).ok_json();
     server.stop(std::time::Duration::from_secs(30)).expect("stopped");
-    let server = crate::client::start(scratch.path());
+    let server = crate::client::start(&scratch);
     edit(&server, &read, "/name", json!("orders")).expect(200);
 
     server.send(&format!("DELETE {ORDERS}"), b"").expect(204);
@@ -87,7 +87,7 @@ fn a_revision_survives_a_restart_but_not_the_deletion_of_its_pipeline() {
 #[test]
 fn a_change_that_drops_a_backlog_or_repeats_events_needs_force() {
     let scratch = new_directory();
-    let (server, _target) = start(scratch.path());
+    let (server, _target) = start(&scratch);
     let request = |line: String, body: &Value| server.send(&line, body.to_string());
     let put = |query: &str, stages: Value| {
         let names: Vec<_> = stages.as_object().expect("stages").keys().cloned().collect();
@@ -129,7 +129,7 @@ fn an_edited_configuration_takes_effect_unless_it_would_undo_a_change_or_drop_ev
         json!({"name": "orders", "flow": "< journal -> check -> keep >", "stages": stages})
     };
     let start = |rule: &str| {
-        configured_in(scratch.path(), "config.json", json!({"pipelines": [orders(rule)]}).to_string()).start()
+        configured_in(&scratch, "config.json", json!({"pipelines": [orders(rule)]}).to_string()).start()
     };
     let run = |configured: &str, running: &str, requests: &[(&str, &str, Value)]| {
         let server = start(configured).expect("started");
@@ -152,13 +152,13 @@ fn an_edited_configuration_takes_effect_unless_it_would_undo_a_change_or_drop_ev
 /// A server whose configuration changes.
 struct Site {
     server: Server,
-    scratch: tempfile::TempDir,
+    scratch: Scratch,
 }
 
 impl Site {
-    fn start(scratch: tempfile::TempDir, config: &Value) -> Self {
-        let builder = configured_in(scratch.path(), "config.json", config.to_string());
-        Self { server: builder.stream("named").start().expect("started"), scratch }
+    fn start(scratch: Scratch, config: &Value) -> Self {
+        let builder = configured_in(&scratch, "config.json", config.to_string());
+        Self { server: builder.stream("named").started(), scratch }
     }
 
     fn new(config: &Value) -> Self {
@@ -166,7 +166,7 @@ impl Site {
     }
 
     fn reload(&self, config: &Value) -> Result<(), String> {
-        std::fs::write(self.scratch.path().join("config.json"), config.to_string()).expect("written");
+        write_file(self.scratch.path().join("config.json"), config.to_string());
         self.server.reload().map_err(|error| error.to_string())
     }
 
@@ -266,7 +266,7 @@ fn a_stage_holds_its_events_back_while_its_target_is_not_allowed() {
 fn an_input_waits_while_its_directory_is_not_allowed() {
     let logs = new_directory();
     let allowed = json!({"allow": {"read": [logs.path()]}});
-    let write = |name: &str| std::fs::write(logs.path().join(name), format!("{name:?}\n")).expect("written");
+    let write = |name: &str| write_file(logs.path().join(name), format!("{name:?}\n"));
     let events = |site: &Site| site.send("GET", "/logs/events", &Value::Null).text().lines().count();
     let site = Site::new(&allowed);
     let inputs = json!({"all": {"file": {"path": logs.path().join("*.log")}}});
@@ -289,10 +289,10 @@ fn an_input_waits_while_its_directory_is_not_allowed() {
 fn an_edit_of_only_the_consistency_stops_the_start() {
     let Site { server, scratch } = Site::new(&json!({"pipelines": [{"name": "orders"}]}));
     server.stop(testkit::LONG).expect("stopped");
-    let file = scratch.path().join("config.json");
+    let file = scratch.join("config.json");
     let config = json!({"pipelines": [{"name": "orders", "consistency": "quorum"}]});
-    std::fs::write(&file, config.to_string()).expect("written");
-    let started = local(scratch.path().join("data")).config(file).start();
+    write_file(&file, config.to_string());
+    let started = local(scratch.join("data")).config(file).start();
     let refusal = started.map(drop).expect_err("refused").to_string();
     assert!(refusal.contains("the pipeline is local"), "{refusal}");
 }

@@ -71,7 +71,7 @@ fn a_follower_resumes_after_a_change_and_a_restart_but_not_in_another_pipeline()
     assert_eq!((lines.text().trim(), lines.header("disruptor-last-event-id")), ("", Some(&after[15..])));
     server.stop(LONG).expect("stopped");
 
-    let server = local(scratch.path()).start();
+    let server = local(&scratch).start();
     let server = server.expect("started");
     let address = server.address();
     let resume = |header: &str| address.call(&format!("GET {EVENTS}?bare=true"), &[header], b"");

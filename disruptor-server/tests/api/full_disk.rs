@@ -6,7 +6,7 @@ mod small_disk;
 use testkit::until;
 
 use self::small_disk::SmallDisk;
-use crate::client::{EVENTS, Json, Requests, local, new_directory, start};
+use crate::client::{EVENTS, Json, Requests, Starting, local, new_directory, start};
 
 const ORDERS: &str = "/api/v1/disruptor/orders";
 
@@ -22,7 +22,7 @@ fn every_answer_on_a_full_disk_is_true_and_a_deletion_makes_room() {
         ("?key=anna&expect=none", "application/json", &array),
     ] {
         let scratch = new_directory();
-        let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 3 << 20) else { return };
+        let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 3 << 20) else { return };
         let server = start(&disk.0);
         server.curl("/api/v1/disruptor", r#"{"name": "other"}"#).expect(201);
         server.curl(EVENTS, array_of(100)).expect(200);
@@ -34,9 +34,9 @@ fn every_answer_on_a_full_disk_is_true_and_a_deletion_makes_room() {
         disk.fill();
         drop(server);
         disk.fill();
-        let server = local(&disk.0).start().expect("started");
+        let server = local(&disk.0).started();
         let address = server.address();
-        assert_eq!(address.get(EVENTS).expect(200).lines().len() as u64, 100 + stored);
+        assert_eq!(address.get(EVENTS).ok_lines().len() as u64, 100 + stored);
         let refused = address.curl("/api/v1/disruptor", r#"{"name": "third"}"#).expect(507);
         assert_eq!(refused.json()["code"], "disk_full");
         assert!(address.send(&format!("DELETE {ORDERS}"), b"").status < 300);
@@ -48,12 +48,12 @@ fn every_answer_on_a_full_disk_is_true_and_a_deletion_makes_room() {
 #[test]
 fn a_group_advances_on_a_disk_that_another_program_has_filled() {
     let scratch = new_directory();
-    let Some(disk) = SmallDisk::mount(&scratch.path().join("disk"), 8 << 20) else { return };
+    let Some(disk) = SmallDisk::mount(&scratch.join("disk"), 8 << 20) else { return };
     let server = start(&disk.0);
     let (address, group) = (server.address(), format!("{ORDERS}/groups/billing"));
     assert!(address.send(&format!("PUT {group}"), b"").status < 300);
     address.curl(EVENTS, "1").expect(200);
-    let lease = address.send(&format!("POST {group}/pull"), b"").expect(200).json()["lease"].clone();
+    let lease = address.send(&format!("POST {group}/pull"), b"").ok_json()["lease"].clone();
     let ack = serde_json::json!({"sequences": [0], "lease": lease});
     // The server can't release the reserve's space while this handle is open, so the filler doesn't get it.
     let reserve = std::fs::File::open(disk.0.join(".reserve")).expect("it was created at the start");
@@ -63,5 +63,5 @@ fn a_group_advances_on_a_disk_that_another_program_has_filled() {
     address.curl(&format!("{group}/ack"), ack.to_string()).expect(200);
     let other = address.send(&format!("PUT {ORDERS}/groups/audit"), b"");
     assert!(other.status < 300, "new files have room: {other:?}");
-    assert_eq!(address.get(&group).expect(200).json()["lag"], 0);
+    assert_eq!(address.get(&group).ok_json()["lag"], 0);
 }

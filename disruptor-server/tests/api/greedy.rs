@@ -58,7 +58,7 @@ fn a_change_a_delete_and_a_shutdown_stop_a_slow_filter() {
 
         // There must be no dead letter. One would show that the shutdown didn't interrupt the filter, and
         // that the filter ran until it hit its limit.
-        server = local(scratch.path()).start().expect("up");
+        server = local(&scratch).start().expect("up");
         assert!(server.get("/api/v1/disruptor/orders/dead").lines().is_empty());
         assert_eq!(stage(server.address())["position"], 0);
         server.send("DELETE /api/v1/disruptor/orders", b"");
@@ -94,6 +94,6 @@ fn a_read_that_a_shutdown_cuts_short_ends_with_an_error() {
         let reader =
             begin(server.address(), "GET /api/v1/disruptor/orders/events?from=0&after=check", &[], b"");
         server.stop(LONG).expect("nobody is busy");
-        assert_eq!(reader.end().expect(200).json()["status"], 503);
+        assert_eq!(reader.end().ok_json()["status"], 503);
     });
 }

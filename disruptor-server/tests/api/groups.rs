@@ -11,12 +11,12 @@ use crate::client::{Json, Requests, start, start_fresh};
 
 /// Sends a worker's request to the group `work`.
 fn work(server: SocketAddr, action: &str, body: &Value) -> Value {
-    server.orders("POST", &format!("/groups/work/{action}"), &body.to_string()).expect(200).json()
+    server.orders("POST", &format!("/groups/work/{action}"), &body.to_string()).ok_json()
 }
 
 /// Returns the events, each with the lease of the pull.
 fn pull(server: SocketAddr, query: &str) -> Vec<Value> {
-    let pulled = server.orders("POST", &format!("/groups/work/pull?{query}"), "").expect(200).json();
+    let pulled = server.orders("POST", &format!("/groups/work/pull?{query}"), "").ok_json();
     let mut events = pulled["events"].as_array().expect("a list").clone();
     events.iter_mut().for_each(|event| event["lease"] = pulled["lease"].clone());
     events
@@ -27,7 +27,7 @@ fn field(events: &[Value], name: &str) -> Value {
 }
 
 fn status(server: SocketAddr) -> Value {
-    server.orders("GET", "/groups/work", "").expect(200).json()
+    server.orders("GET", "/groups/work", "").ok_json()
 }
 
 #[test]
@@ -52,7 +52,7 @@ fn workers_acknowledge_return_and_reject_events_and_a_restart_keeps_their_progre
         work(at, "nack", &json!({"sequences": [2], "lease": lease, "delay": "0 s", "reason": "timeout"}));
         server.stop(LONG).expect("nobody is busy");
 
-        let server = start(scratch.path());
+        let server = start(&scratch);
         let at = server.address();
         at.orders("PUT", "/groups/work", settings).expect(200);
         assert_eq!(field(&pull(at, ""), "sequence"), json!([3]));
@@ -81,7 +81,7 @@ fn a_dead_letter_is_retried_once_and_in_its_group_alone() {
     at.orders("POST", "/events", "5").expect(200);
     at.orders("PUT", "/groups/work", r#"{"ack_wait": "1 h"}"#).expect(201);
     at.orders("PUT", "/groups/other", r#"{"start": "new"}"#).expect(201);
-    let retry = |number: u8| at.orders("POST", &format!("/dead/{number}/retry"), "").expect(200).json();
+    let retry = |number: u8| at.orders("POST", &format!("/dead/{number}/retry"), "").ok_json();
     for number in 0..2 {
         let events = pull(at, "");
         assert_eq!(field(&events, "data"), json!([5]));
@@ -93,7 +93,7 @@ fn a_dead_letter_is_retried_once_and_in_its_group_alone() {
     assert!(retry(1)["duplicate"] == true && pull(at, "").is_empty());
     assert_eq!(at.orders("GET", "/events", "").lines().len(), 1);
     assert_eq!(at.orders("GET", "/groups/other", "").json()["lag"], 0);
-    let resend = || at.orders("POST", "/dead/1", "").expect(200).json();
+    let resend = || at.orders("POST", "/dead/1", "").ok_json();
     assert_eq!(resend(), json!({"sequence": 1, "events": 1}), "a retry doesn't rule out a resend");
     assert_eq!(resend()["duplicate"], true);
     server.stop(LONG).expect("nobody is busy");
@@ -130,7 +130,7 @@ fn a_group_follows_a_stage_through_its_filters_and_maps_and_reports_when_the_sta
         at.orders("PUT", "?force=true", r#"{"name": "orders"}"#).expect(200);
         assert!(at.orders("POST", "/groups/work/pull", "").expect(409).text().contains("`wrap`"));
         assert!(at.get("/api/v1/alerts").text().contains("The group work can't deliver events"));
-        assert_eq!(at.orders("PUT", "/groups/work", "").expect(200).json()["pending"], 1);
+        assert_eq!(at.orders("PUT", "/groups/work", "").ok_json()["pending"], 1);
         server.stop(LONG).expect("nobody is busy");
     });
 }

@@ -6,18 +6,20 @@ use std::thread;
 use std::time::Duration;
 
 use crate::client::{
-    EVENTS, Json, Live, Requests, begin, configured_in, local, new_directory, read_head, start, start_fresh,
+    EVENTS, Json, Live, Requests, Starting, begin, configured_in, local, new_directory, read_head, start,
+    start_fresh,
 };
 use disruptor_server::api::Definition;
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
+use testkit::{remove_file, write_file};
 
 const LINES: &str = "Content-Type: application/x-ndjson";
 const ACKNOWLEDGE: &str = "Accept: application/x-ndjson";
 
 /// Returns the data of all events.
 fn data(server: &Server) -> Vec<Value> {
-    let events = server.get(EVENTS).expect(200).lines();
+    let events = server.get(EVENTS).ok_lines();
     let sequences: Vec<_> =
         events.iter().map(|event| event["sequence"].as_u64().expect("a number")).collect();
     assert_eq!(sequences, (0..events.len() as u64).collect::<Vec<_>>());
@@ -32,13 +34,13 @@ fn curl_publishes_an_event_and_another_reads_it() {
     let untyped = server.curl(EVENTS, "sell 5").expect(400);
     assert!(untyped.text().contains("text/plain"), "{untyped:?}");
     server.publish(&["Content-Type: text/plain"], b"sell 5").expect(200);
-    let events = server.get(EVENTS).expect(200).lines();
+    let events = server.get(EVENTS).ok_lines();
     assert_eq!(events[0]["data"], json!({"quantity": 5}));
     assert_eq!((&events[1]["sequence"], &events[1]["data"]), (&json!(1), &json!("sell 5")));
     assert!(events[0]["time"].as_str().expect("a text").ends_with('Z'));
     server.stop(Duration::from_secs(60)).expect("stopped");
 
-    let server = start(scratch.path());
+    let server = start(&scratch);
     assert_eq!(data(&server), [json!({"quantity": 5}), json!("sell 5")], "after a restart");
 }
 
@@ -62,8 +64,8 @@ fn a_connection_takes_requests_of_every_kind_in_turn() {
     assert!(first.header("date").expect("a date").ends_with(" GMT"), "{first:?}");
     publish(&stream, "/api/v1/disruptor/other/events").expect(404);
     write!(stream, "GET {EVENTS} HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("sent");
-    assert_eq!(read_head(stream.try_clone().expect("cloned")).end().expect(200).lines().len(), 1);
-    assert_eq!(publish(&stream, EVENTS).expect(200).json()["sequence"], 1);
+    assert_eq!(read_head(stream.try_clone().expect("cloned")).end().ok_lines().len(), 1);
+    assert_eq!(publish(&stream, EVENTS).ok_json()["sequence"], 1);
 
     publish(&idle, EVENTS).expect(200);
     server.stop(Duration::from_secs(60)).expect("an idle connection doesn't hold it up");
@@ -84,12 +86,12 @@ fn files_are_published_alike_however_they_were_saved() {
         &utf16,
     ];
     for file in files {
-        let published = server.curl(EVENTS, file).expect(200).json();
+        let published = server.curl(EVENTS, file).ok_json();
         assert_eq!(published["events"], 2);
     }
     // Send the files as lines too, except for the array and the input without line breaks.
     for file in [files[0], files[2], files[4]] {
-        assert_eq!(server.publish(&[LINES], file).expect(200).json()["events"], 2);
+        assert_eq!(server.publish(&[LINES], file).ok_json()["events"], 2);
     }
     let expected = [json!({"a": 1}), json!({"a": "ü"})];
     assert!(data(&server).chunks(2).all(|events| events == expected));
@@ -152,7 +154,7 @@ fn without_acknowledgements_the_status_tells_whether_all_lines_were_published() 
     let (_scratch, server) = start_fresh();
     let publish = |lines: &str| server.publish(&[LINES], lines.as_bytes());
     let many = "{\"quantity\": 5}\n".repeat(30_000);
-    assert_eq!(publish(&many).expect(200).json(), json!({"sequence": 29_999, "events": 30_000}));
+    assert_eq!(publish(&many).ok_json(), json!({"sequence": 29_999, "events": 30_000}));
     let failed = publish("1\n2\n\n{]\n5\n").expect(400).json();
     assert_eq!(failed["stored"], 2, "{failed}");
     assert!(failed["detail"].as_str().expect("a text").starts_with("line 4, column 2"), "{failed}");
@@ -164,12 +166,12 @@ fn a_repeated_request_with_the_same_key_publishes_nothing_twice() {
     let (_scratch, server) = start_fresh();
     let publish = |body: &str| {
         let headers = ["Idempotency-Key: request-42", "Content-Type: application/json"];
-        server.call(&format!("POST {EVENTS}?key=account-7"), &headers, body.as_bytes()).expect(200).json()
+        server.call(&format!("POST {EVENTS}?key=account-7"), &headers, body.as_bytes()).ok_json()
     };
     let first = publish("[1, 2, 3]");
     assert_eq!(first, json!({"sequence": 2, "events": 3}));
     assert_eq!(publish("[1, 2, 3]"), json!({"sequence": 2, "events": 3, "duplicate": true}));
-    let events = server.get(EVENTS).expect(200).lines();
+    let events = server.get(EVENTS).ok_lines();
     assert_eq!(
         (events.len(), &events[1]["id"], &events[1]["key"]),
         (3, &json!("request-42/1"), &json!("account-7"))
@@ -243,13 +245,13 @@ fn pipelines_are_created_once_and_deleted_with_their_events() {
     create(r#"{"name": "audit", "size": 1024}"#).expect(409);
     let wrong = create(r#"{"name": "../up", "size": 5}"#).expect(422).json();
     assert_eq!(wrong["problems"].as_array().expect("a list").len(), 2, "{wrong}");
-    let checked = server.curl("/api/v1/validate", "{\"nmae\": 1}").expect(200).json();
+    let checked = server.curl("/api/v1/validate", "{\"nmae\": 1}").ok_json();
     assert_eq!((&checked["valid"], &checked["problems"][0]["line"]), (&json!(false), &json!(1)), "{checked}");
 
     let both = r#"{"orders": [1], "audit": [2, 3]}"#;
-    let published = server.curl("/api/v1/events/batch", both).expect(200).json();
+    let published = server.curl("/api/v1/events/batch", both).ok_json();
     assert_eq!(published["audit"], json!({"sequence": 1, "events": 2}));
-    let batch = server.curl("/api/v1/disruptor/audit/events/batch", "[4, 5, 6]").expect(200).json();
+    let batch = server.curl("/api/v1/disruptor/audit/events/batch", "[4, 5, 6]").ok_json();
     assert_eq!(batch, json!({"sequence": 4, "events": 3}));
     server.curl("/api/v1/events/batch", r#"{"orders": [1], "odrers": [1]}"#).expect(404);
     assert_eq!(data(&server), [json!(1)], "nothing is published if a pipeline is missing");
@@ -276,11 +278,11 @@ fn tokens_allow_what_their_role_says() {
     let scratch = new_directory();
     let tokens =
         [Role::Read, Role::Write, Role::Admin].map(|role| Token::generate("test", role).expect("random"));
-    let mut builder = local(scratch.path());
+    let mut builder = local(&scratch);
     for (_, token) in &tokens {
         builder = builder.token(token.clone());
     }
-    let server = builder.start().expect("started");
+    let server = builder.started();
     let bearer = tokens.map(|(secret, _)| format!("Authorization: Bearer {secret}"));
     let status =
         |request: &str, headers: &[&str], body: &str| server.call(request, headers, body.as_bytes()).status;
@@ -303,10 +305,9 @@ fn tokens_allow_what_their_role_says() {
 #[test]
 fn other_machines_and_pages_of_other_sites_are_kept_out() {
     let scratch = new_directory();
-    let open =
-        Server::builder().bind("0.0.0.0:0").data(scratch.path()).start().expect_err("no tokens").to_string();
+    let open = Server::builder().bind("0.0.0.0:0").data(&scratch).start().expect_err("no tokens").to_string();
     assert!(open.contains("server.tokens"), "{open}");
-    let server = start(scratch.path());
+    let server = start(&scratch);
     let publish = |header: &str| server.publish(&[header], b"1").status;
     assert_eq!(publish("Origin: http://evil.example"), 403);
     assert_eq!(publish("Host: evil.example"), 421);
@@ -316,11 +317,11 @@ fn other_machines_and_pages_of_other_sites_are_kept_out() {
 #[test]
 fn pages_of_allowed_origins_can_publish() {
     let scratch = new_directory();
-    let file = scratch.path().join("config.toml");
+    let file = scratch.join("config.toml");
     let text = "server.origins = ['https://shop.example']\n[[pipelines]]\nname = 'orders'\n";
-    std::fs::write(&file, text).expect("written");
-    let builder = local(scratch.path().join("data")).config(&file);
-    let server = builder.start().expect("started");
+    write_file(&file, text);
+    let builder = local(scratch.join("data")).config(&file);
+    let server = builder.started();
     let preflight = |origin: &str| {
         let headers = [origin, "Access-Control-Request-Method: POST"];
         server.call(&format!("OPTIONS {EVENTS}"), &headers, b"")
@@ -340,8 +341,8 @@ fn stages_stay_stopped_after_a_restart_until_they_are_started() {
     for (action, state) in [("stop", "stopped"), ("start", "running")] {
         server.curl(&format!("/api/v1/disruptor/sums/{action}"), "").expect(200);
         server.stop(Duration::from_secs(30)).expect("stopped");
-        server = start(scratch.path());
-        let details = server.get("/api/v1/disruptor/sums").expect(200).json();
+        server = start(&scratch);
+        let details = server.get("/api/v1/disruptor/sums").ok_json();
         assert_eq!(details["status"]["state"], state);
     }
 }
@@ -350,15 +351,15 @@ fn stages_stay_stopped_after_a_restart_until_they_are_started() {
 fn a_server_with_a_certificate_speaks_https() {
     let scratch = new_directory();
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).expect("a certificate");
-    let write = |name: &str, text: String| std::fs::write(scratch.path().join(name), text).expect("written");
+    let write = |name: &str, text: String| write_file(scratch.join(name), text);
     write("cert.pem", made.cert.pem());
     write("key.pem", made.signing_key.serialize_pem());
-    let place = scratch.path().display();
+    let place = scratch.display();
     let tls = format!("[server.tls]\ncertificate = '{place}/cert.pem'\nkey = '{place}/key.pem'\n");
     write("config.toml", tls);
-    let file = scratch.path().join("config.toml");
-    let builder = local(scratch.path().join("data")).config(file);
-    let server = builder.start().expect("started");
+    let file = scratch.join("config.toml");
+    let builder = local(scratch.join("data")).config(file);
+    let server = builder.started();
 
     let mut roots = rustls::RootCertStore::empty();
     roots.add(made.cert.der().clone()).expect("valid");
@@ -408,11 +409,11 @@ fn mistakes_in_requests_are_refused_with_cause_and_remedy() {
 #[test]
 fn a_reload_takes_new_pipelines_and_keeps_the_old_settings_if_the_file_is_wrong() {
     let scratch = new_directory();
-    let file = scratch.path().join("config.toml");
-    let write = |text: &str| std::fs::write(&file, text).expect("written");
+    let file = scratch.join("config.toml");
+    let write = |text: &str| write_file(&file, text);
     write("[[pipelines]]\nname = 'orders'\n");
-    let builder = local(scratch.path().join("data")).config(&file);
-    let server = builder.start().expect("started");
+    let builder = local(scratch.join("data")).config(&file);
+    let server = builder.started();
     let mut reader = begin(server.address(), &format!("GET {EVENTS}?follow=true"), &[], b"");
     write("[[pipelines]]\nname = 'orders'\n[[pipelines]]\nname = 'audit'\n");
     server.reload().expect("valid");
@@ -427,15 +428,15 @@ fn a_reload_takes_new_pipelines_and_keeps_the_old_settings_if_the_file_is_wrong(
 #[test]
 fn a_reload_revokes_a_token_although_a_new_pipeline_cannot_be_created() {
     let scratch = new_directory();
-    let file = scratch.path().join("config.json");
-    let write = |config: Value| std::fs::write(&file, config.to_string()).expect("written");
+    let file = scratch.join("config.json");
+    let write = |config: Value| write_file(&file, config.to_string());
     let (old_secret, old_token) = Token::generate("old", Role::Admin).expect("a token");
     let (new_secret, new_token) = Token::generate("new", Role::Admin).expect("a token");
     write(json!({"server": {"tokens": [old_token]}}));
-    let builder = local(scratch.path().join("data")).config(&file);
-    let server = builder.start().expect("started");
+    let builder = local(scratch.join("data")).config(&file);
+    let server = builder.started();
     // A file takes the place of the pipeline's directory.
-    std::fs::write(scratch.path().join("data/audit"), "").expect("written");
+    write_file(scratch.join("data/audit"), "");
     write(json!({"server": {"tokens": [new_token]}, "pipelines": [{"name": "audit"}]}));
     server.reload().expect_err("the pipeline can't be created");
     for (secret, status) in [(old_secret, 401), (new_secret, 200)] {
@@ -454,7 +455,7 @@ fn metrics_and_health_show_each_pipeline() {
         "{}",
         metrics.text()
     );
-    assert_eq!(server.get("/health").expect(200).json()["healthy"], true);
+    assert_eq!(server.get("/health").ok_json()["healthy"], true);
     server.get("/api/v1/disruptor/orders/health").expect(200);
 }
 
@@ -464,20 +465,20 @@ fn a_pipeline_that_cannot_be_opened_leaves_the_others_working() {
     server.curl("/api/v1/disruptor", "name: audit").expect(201);
     server.stop(Duration::from_secs(60)).expect("stopped");
     // Replace the directory with a file.
-    let [stream, aside] = ["orders/stream", "orders/aside"].map(|path| scratch.path().join(path));
+    let [stream, aside] = ["orders/stream", "orders/aside"].map(|path| scratch.join(path));
     std::fs::rename(&stream, &aside).expect("moved");
-    std::fs::write(&stream, "").expect("written");
+    write_file(&stream, "");
 
     let orders = disruptor_api::build!(Definition { name: "orders".to_owned(), ..Definition::default() });
-    let builder = local(scratch.path()).definition(orders);
-    let server = builder.start().expect("started");
+    let builder = local(&scratch).definition(orders);
+    let server = builder.started();
     server.curl("/api/v1/disruptor/audit/events", "1").expect(200);
     let refused = server.curl(EVENTS, "1").expect(503).json();
     assert!(refused["detail"].as_str().expect("a text").contains("stream"), "{refused}");
     let health = server.get("/health").expect(503).json();
     assert!(health["problems"]["orders"].is_string(), "{health}");
 
-    std::fs::remove_file(&stream).expect("removed");
+    remove_file(&stream);
     server.reload().expect("valid");
     assert!(server.curl(EVENTS, "1").expect(503).text().contains("is missing"));
 
@@ -529,21 +530,21 @@ fn a_reader_of_whatever_is_retained_gets_no_error_while_retention_removes_events
     });
     while !publisher.is_finished() {
         for query in ["limit=1", "limit=1&from=-100000", "limit=1&since=2020-01-01T00:00:00Z"] {
-            for line in address.get(&format!("{events}?{query}")).expect(200).lines() {
+            for line in address.get(&format!("{events}?{query}")).ok_lines() {
                 assert!(line["sequence"].is_u64(), "{query}: {line}");
             }
         }
     }
     publisher.join().expect("all events are published");
-    let oldest = address.get(&format!("{events}?limit=1")).expect(200).json();
+    let oldest = address.get(&format!("{events}?limit=1")).ok_json();
     assert!(oldest["sequence"].as_u64() > Some(0), "retention has removed nothing");
 }
 
 #[test]
 fn a_client_that_sends_too_many_requests_is_told_when_to_come_again() {
     let scratch = new_directory();
-    let builder = configured_in(scratch.path(), "config.toml", "server.limits.requests_per_second = 1\n");
-    let server = builder.start().expect("started");
+    let builder = configured_in(&scratch, "config.toml", "server.limits.requests_per_second = 1\n");
+    let server = builder.started();
     // On a busy machine, each of the first requests may land in a different second.
     let mut answers = (0..1_000).map(|_| server.get("/api/v1/version"));
     let refused = answers.find(|answer| answer.status != 200).expect("there were too many");
@@ -583,15 +584,15 @@ fn stages_shape_what_clients_get() {
     let events = "/api/v1/disruptor/flow/events";
     let outcome = |stage: &str, n: u8| {
         let address = format!("{events}?until={stage}");
-        server.curl(&address, format!("{{\"n\": {n}, \"card\": 7}}")).expect(200).json()["outcome"].clone()
+        server.curl(&address, format!("{{\"n\": {n}, \"card\": 7}}")).ok_json()["outcome"].clone()
     };
     assert_eq!(
         [outcome("hide", 2), outcome("check", 1), outcome("hide", 1)],
         ["handled", "rejected", "withheld"]
     );
-    let seen = server.get(&format!("{events}?after=hide")).expect(200).lines();
+    let seen = server.get(&format!("{events}?after=hide")).ok_lines();
     assert_eq!((seen.len(), &seen[0]["data"]), (1, &json!({"n": 2})));
-    let topology = server.get("/api/v1/disruptor/flow/topology").expect(200).json();
+    let topology = server.get("/api/v1/disruptor/flow/topology").ok_json();
     assert_eq!(topology["flow"], "< journal -> check -> hide >");
 
     let wrong = "name: flow\nflow: <\n  journal -> chek >\nstages: {check: {filter: .a}}";
@@ -607,9 +608,9 @@ fn a_changed_definition_keeps_events_and_positions() {
     let change = |definition: &str| address.send(&format!("PUT {path}"), definition);
     let with_stage = r#"{"name": "orders", "stages": {"check": {"filter": ".quantity > 0"}}}"#;
     change(with_stage).expect(200);
-    let published = address.curl(&format!("{EVENTS}?until=check"), r#"{"quantity": 0}"#).expect(200).json();
+    let published = address.curl(&format!("{EVENTS}?until=check"), r#"{"quantity": 0}"#).ok_json();
     assert_eq!((&published["sequence"], &published["outcome"]), (&json!(1), &json!("rejected")));
-    let changed = change(&with_stage.replace("> 0", ">= 0")).expect(200).json();
+    let changed = change(&with_stage.replace("> 0", ">= 0")).ok_json();
     assert_eq!(changed["status"]["stages"][0]["position"], 2, "the stage goes on where it was");
     assert_eq!(data(&server).len(), 2);
 
@@ -617,20 +618,17 @@ fn a_changed_definition_keeps_events_and_positions() {
     assert!(change(r#"{"name": "orders", "size": 100}"#).expect(422).text().contains("100 slots"));
     assert_eq!(address.send("PUT /api/v1/disruptor/none", b"{}").status, 404);
     server.stop(Duration::from_secs(60)).expect("stopped");
-    let server = local(scratch.path()).start().expect("started");
-    assert_eq!(
-        server.get(path).expect(200).json()["definition"]["stages"]["check"]["filter"],
-        ".quantity >= 0"
-    );
+    let server = local(&scratch).started();
+    assert_eq!(server.get(path).ok_json()["definition"]["stages"]["check"]["filter"], ".quantity >= 0");
 }
 
 #[test]
 fn a_broken_definition_on_the_disk_is_reported_with_its_file_and_the_remedy() {
     let scratch = new_directory();
-    start(scratch.path()).stop(Duration::from_secs(60)).expect("stopped");
-    let file = scratch.path().join("orders/pipeline.json");
-    std::fs::write(&file, "{\"name\": ").expect("written");
-    let server = local(scratch.path()).start().expect("started");
+    start(&scratch).stop(Duration::from_secs(60)).expect("stopped");
+    let file = scratch.join("orders/pipeline.json");
+    write_file(&file, "{\"name\": ");
+    let server = local(&scratch).started();
     let health = server.get("/health").expect(503);
     assert!(health.text().contains("orders/pipeline.json:1:"), "{}", health.text());
     let answer = server.get("/api/v1/disruptor/orders").expect(503).json();

@@ -7,7 +7,7 @@ use std::sync::Barrier;
 use std::thread;
 
 use serde_json::{Value, json};
-use testkit::{LONG, until};
+use testkit::{LONG, until, write_file};
 
 use crate::client::{EVENTS, Json, Requests, Response, read_head, start, start_fresh};
 
@@ -20,7 +20,7 @@ fn post(server: SocketAddr, path: &str, key: &str, header: &str, body: &str) -> 
 }
 
 fn stored(server: SocketAddr, pipeline: &str) -> Value {
-    server.get(&format!("/api/v1/disruptor/{pipeline}/events?bare=true")).expect(200).lines().into()
+    server.get(&format!("/api/v1/disruptor/{pipeline}/events?bare=true")).ok_lines().into()
 }
 
 #[track_caller]
@@ -45,12 +45,12 @@ fn keys_that_spell_each_others_ids_are_different_keys() {
     ];
     for is_retry in [false, true] {
         for (key, header, body) in requests {
-            let published = post(server.address(), EVENTS, key, header, body).expect(200).json();
+            let published = post(server.address(), EVENTS, key, header, body).ok_json();
             assert_eq!(published["duplicate"] == true, is_retry, "{key} {header}");
         }
         assert_eq!(stored(server.address(), "orders"), json!(vec![0; 14]));
         server.stop(LONG).expect("stopped");
-        server = start(scratch.path());
+        server = start(&scratch);
     }
     let events = server.get(EVENTS).lines();
     assert!(events.iter().all(|event| event.get("version").is_none()), "{events:?}");
@@ -74,12 +74,12 @@ fn a_key_with_other_events_is_refused_and_stores_nothing_also_after_a_restart() 
             for query in ["", "?key=other", "?kind=k", "?key=k&kind=k", "?key=k&causation=1"] {
                 assert_reused(post(address, &format!("{EVENTS}{query}"), key, JSON, "[1, 2, 3]"));
             }
-            assert_eq!(post(address, &path, key, LINES, "1\n2\n3").expect(200).json()["duplicate"], true);
+            assert_eq!(post(address, &path, key, LINES, "1\n2\n3").ok_json()["duplicate"], true);
         }
         assert_reused(post(address, &path, "one", JSON, "[1, 2]"));
         assert_eq!(stored(address, "orders"), json!([1, 2, 3, 1, 2, 3, 1]));
         server.stop(LONG).expect("stopped");
-        server = start(scratch.path());
+        server = start(&scratch);
     }
 }
 
@@ -89,9 +89,9 @@ fn a_retry_completes_a_request_that_was_stored_in_part() {
     assert_eq!(post(server.address(), EVENTS, "a", LINES, "1\n2\n{]\n4\n").expect(400).json()["stored"], 2);
     server.curl(EVENTS, "0").expect(200);
     server.stop(LONG).expect("stopped");
-    let server = start(scratch.path());
+    let server = start(&scratch);
     assert_reused(post(server.address(), EVENTS, "a", LINES, "1\n9\n3\n4\n"));
-    let completed = post(server.address(), EVENTS, "a", LINES, "1\n2\n3\n4\n").expect(200).json();
+    let completed = post(server.address(), EVENTS, "a", LINES, "1\n2\n3\n4\n").ok_json();
     assert_eq!(completed, json!({"sequence": 4, "events": 4}));
     assert_eq!(stored(server.address(), "orders"), json!([1, 2, 0, 3, 4]));
 }
@@ -184,9 +184,9 @@ fn events_that_may_be_stored_get_a_503_only_if_their_request_has_a_key() {
         let (scratch, server) = start_fresh();
         server.curl(EVENTS, "1").expect(200);
         // The next write fails, and the journal can't be opened to find out what it has stored.
-        let journal = scratch.path().join("orders/stream/journal");
+        let journal = scratch.join("orders/stream/journal");
         until("the removal", || std::fs::remove_dir_all(&journal).is_ok());
-        std::fs::write(&journal, "").expect("written");
+        write_file(&journal, "");
         let response = server.publish(&[header], b"2\n").expect(status);
         assert_eq!(response.json()["code"], code);
         assert_eq!(response.header("retry-after").is_some(), status == 503);
@@ -209,5 +209,5 @@ fn a_stored_event_without_a_key_is_acknowledged_if_its_pipeline_closes_before_it
         change(128);
         publishing.join().expect("answered")
     });
-    assert_eq!(response.expect(200).json()["outcome"], "pending");
+    assert_eq!(response.ok_json()["outcome"], "pending");
 }

@@ -10,9 +10,9 @@ use std::{fs, thread};
 use disruptor_server::Builder;
 use disruptor_server::pipeline::{BoxError, Event, Verdict};
 use serde_json::{Value, json};
-use testkit::{LONG, until};
+use testkit::{LONG, read_file, until, write_file};
 
-use crate::client::{EVENTS, Json, Requests, begin, configured_in, new_directory};
+use crate::client::{EVENTS, Json, Requests, Starting, begin, configured_in, new_directory};
 
 const PIPELINES: &str = "/api/v1/disruptor";
 const ORDERS: &str = "/api/v1/disruptor/orders";
@@ -44,13 +44,13 @@ fn await_idle(server: SocketAddr, stage: &str) {
 }
 
 fn first_stage(server: SocketAddr, pipeline: &str) -> Value {
-    server.get(&format!("{PIPELINES}/{pipeline}")).expect(200).json()["status"]["stages"][0].take()
+    server.get(&format!("{PIPELINES}/{pipeline}")).ok_json()["status"]["stages"][0].take()
 }
 
 #[test]
 fn followers_and_idempotency_keys_outlast_idleness() {
     let scratch = new_directory();
-    let server = builder(scratch.path()).start().expect("started");
+    let server = builder(&scratch).started();
     let address = server.address();
     create(address, &json!({"name": "orders", "stages": {"idle_follow": {"filter": ".n > 0"}}}));
     let mut sse = begin(address, &format!("GET {EVENTS}?follow=true"), &["Accept: text/event-stream"], b"");
@@ -72,7 +72,7 @@ fn followers_and_idempotency_keys_outlast_idleness() {
 #[test]
 fn monitoring_shows_an_idle_pipeline_as_running_and_does_not_wake_it() {
     let scratch = new_directory();
-    let server = builder(scratch.path()).start().expect("started");
+    let server = builder(&scratch).started();
     let address = server.address();
     create(address, &json!({"name": "orders", "stages": {"idle_watch": {"filter": ".n + 1 > 1"}}}));
     address.curl(&format!("{EVENTS}/batch"), r#"[{"n": 1}, {"n": 0}, {"n": "text"}]"#);
@@ -80,8 +80,8 @@ fn monitoring_shows_an_idle_pipeline_as_running_and_does_not_wake_it() {
     await_idle(address, "idle_watch");
     // Waking the pipeline would append a record to the journal. So if this file is unchanged afterwards, the
     // requests didn't wake the pipeline.
-    let segment = scratch.path().join("data/orders/stream/journal/00000000000000000001.segment");
-    let before = fs::read(&segment).expect("readable");
+    let segment = scratch.join("data/orders/stream/journal/00000000000000000001.segment");
+    let before = read_file(&segment);
     let own = ["", "/health", "/metrics", "/history", "/topology", "/dead", "/events"]
         .map(|it| format!("{ORDERS}{it}"));
     let all = [PIPELINES, "/health", "/metrics", "/api/v1/history", "/api/v1/alerts", "/"].map(str::to_owned);
@@ -93,7 +93,7 @@ fn monitoring_shows_an_idle_pipeline_as_running_and_does_not_wake_it() {
     let alerts =
         overview["alerts"].as_array().expect("a list").iter().filter(|it| it["pipeline"] == "orders");
     assert_eq!(alerts.map(|it| &it["kind"]).collect::<Vec<_>>(), ["dead_letters"]);
-    assert!(is_idle(address) && fs::read(&segment).expect("readable") == before);
+    assert!(is_idle(address) && read_file(&segment) == before);
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_stage_keeps_its_state_and_resumes_its_retries_while_the_pipeline_is_idle() 
             Ok(Verdict::Pass)
         }
     };
-    let server = builder(scratch.path()).stage("idle_count", count).start().expect("started");
+    let server = builder(&scratch).stage("idle_count", count).started();
     let address = server.address();
     create(
         address,
@@ -129,7 +129,7 @@ fn a_stage_keeps_its_state_and_resumes_its_retries_while_the_pipeline_is_idle() 
 #[test]
 fn an_idle_pipeline_can_be_stopped_changed_and_deleted() {
     let scratch = new_directory();
-    let server = builder(scratch.path()).start().expect("started");
+    let server = builder(&scratch).started();
     let address = server.address();
     let definition = |filter| json!({"name": "orders", "stages": {"idle_change": {"filter": filter}}});
     create(address, &definition(".n > 0"));
@@ -154,7 +154,7 @@ fn an_idle_pipeline_can_be_stopped_changed_and_deleted() {
 #[test]
 fn routed_events_wake_their_target_however_they_race_with_idleness() {
     let scratch = new_directory();
-    let server = builder(scratch.path()).start().expect("started");
+    let server = builder(&scratch).started();
     let address = server.address();
     create(address, &json!({"name": "copies", "stages": {"check": {"filter": "true"}}}));
     create(address, &json!({"name": "orders", "stages": {"copy": {"route": {"to": "copies"}}}}));
@@ -188,7 +188,7 @@ fn after_a_restart_every_pipeline_is_found_and_handles_its_backlog_unasked() {
                 Ok(Verdict::Pass)
             }
         };
-        builder(scratch.path()).stage("count", make).start().expect("started")
+        builder(&scratch).stage("count", make).started()
     };
     let server = start();
     for number in 0..COUNT {
@@ -199,8 +199,7 @@ fn after_a_restart_every_pipeline_is_found_and_handles_its_backlog_unasked() {
     for number in 0..COUNT {
         // The new stage starts at the first event, so it has a backlog.
         let definition = json!({"name": format!("p{number:02}"), "flow": "< count >"});
-        fs::write(scratch.path().join(format!("data/p{number:02}/pipeline.json")), definition.to_string())
-            .expect("written");
+        write_file(scratch.join(format!("data/p{number:02}/pipeline.json")), definition.to_string());
     }
     let server = start();
     until("every backlog to be handled", || handled.load(Ordering::Relaxed) == COUNT);

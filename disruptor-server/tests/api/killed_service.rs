@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use testkit::{Process, until};
 
-use crate::client::{Json, call_on, connect, curl, get};
+use crate::client::{Json, Starting, call_on, connect, curl, get, new_directory};
 
 const TEST: &str = "killed_service::replies_balances_timers_and_outputs_survive_sigkill";
 const DATA_VARIABLE: &str = "KILLED_SERVICE_DATA";
@@ -118,7 +118,7 @@ fn serve(data: &Path) {
     let escrow = Served::new(Escrow { book }.service().snapshot_every(40))
         .query(|book: &Book, _: Value| (book.balances, book.holds.len()));
     let server = Server::builder().bind("127.0.0.1:0").data(data).service("escrow", escrow);
-    let server = server.start().expect("started");
+    let server = server.started();
     println!("\naddress {}", server.address());
     std::io::stdin().read_to_end(&mut Vec::new()).expect("read");
 }
@@ -202,7 +202,7 @@ fn replies_balances_timers_and_outputs_survive_sigkill() {
         return serve(Path::new(&data));
     }
     let kills = std::env::var("KILLS").map_or(6, |kills| kills.parse().expect("a number"));
-    let scratch = tempfile::tempdir().expect("a directory");
+    let scratch = new_directory();
     let (address, answered, has_ended) = (RwLock::new(None), AtomicU64::new(0), AtomicBool::new(false));
     let client = |number: u64| {
         let mut random = fastrand::Rng::with_seed(testkit::seed(number));
@@ -230,7 +230,7 @@ fn replies_balances_timers_and_outputs_survive_sigkill() {
         let clients: Vec<_> = (0..CLIENTS).map(|number| scope.spawn(move || client(number))).collect();
         let mut random = fastrand::Rng::with_seed(testkit::seed(kills));
         for kill in 0..kills {
-            let mut program = spawn(scratch.path());
+            let mut program = spawn(&scratch);
             if kill % 4 == 3 {
                 // This kill lands somewhere in the startup or the recovery.
                 thread::sleep(Duration::from_micros(random.u64(..40_000)));
@@ -241,7 +241,7 @@ fn replies_balances_timers_and_outputs_survive_sigkill() {
             until("more replies", || answered.load(Ordering::Relaxed) >= goal);
             *address.write().expect("no panic") = None;
         }
-        let mut program = spawn(scratch.path());
+        let mut program = spawn(&scratch);
         let server = address_of(&mut program);
         *address.write().expect("no panic") = Some(server);
         has_ended.store(true, Ordering::Relaxed);
@@ -251,14 +251,14 @@ fn replies_balances_timers_and_outputs_survive_sigkill() {
     calls.sort_by_key(|(_, response)| response.sequence);
     let (balances, outputs) = model(&calls);
 
-    let logged = get(server, &format!("{ESCROW}/events")).expect(200).lines();
+    let logged = get(server, &format!("{ESCROW}/events")).ok_lines();
     let logged: Vec<_> = logged.iter().map(|event| json!([event["sequence"], event["data"]])).collect();
     let sent: Vec<_> = calls.iter().map(|(order, response)| json!([response.sequence, order])).collect();
     assert_eq!(logged, sent, "the log has each call once");
-    let state = || curl(server, &format!("{ESCROW}/query"), "{}").expect(200).json()["reply"].take();
+    let state = || curl(server, &format!("{ESCROW}/query"), "{}").ok_json()["reply"].take();
     until("all timers to fire", || state()[1] == 0);
     assert_eq!(state()[0], json!(balances));
-    let emitted = || get(server, &format!("{ESCROW}-outputs/events?bare=true")).expect(200).lines();
+    let emitted = || get(server, &format!("{ESCROW}-outputs/events?bare=true")).ok_lines();
     until("the last outputs", || emitted().len() >= outputs.len());
     assert_eq!(json!(emitted()), json!(outputs));
     let status = get(server, &format!("{ESCROW}/service")).json();

@@ -4,7 +4,7 @@ use disruptor_journal::tools::Truncation;
 use serde_json::json;
 use testkit::{LONG, until, within};
 
-use crate::client::{Json, Requests, local, new_directory, start, start_fresh};
+use crate::client::{Json, Requests, Starting, local, new_directory, start, start_fresh};
 
 #[test]
 fn a_resent_event_reaches_only_the_stages_that_failed_and_those_after_them() {
@@ -30,8 +30,8 @@ fn a_resent_event_reaches_only_the_stages_that_failed_and_those_after_them() {
         };
         // `join` needs both `a` and `b`, so they get the event together.
         let of_b = letter("b", 0);
-        assert_eq!(server.orders("POST", &letter("a", 0), "").expect(200).json()["sequence"], 2);
-        assert_eq!(server.orders("POST", &of_b, "").expect(200).json()["duplicate"], true);
+        assert_eq!(server.orders("POST", &letter("a", 0), "").ok_json()["sequence"], 2);
+        assert_eq!(server.orders("POST", &of_b, "").ok_json()["duplicate"], true);
         server.orders("POST", &of_b, "7").expect(409);
         server.orders("POST", &letter("apart", 0), "8").expect(200);
         // A dismissed letter still withholds its event.
@@ -51,7 +51,7 @@ fn a_resent_event_reaches_only_the_stages_that_failed_and_those_after_them() {
         for (group, data) in [("all", vec![5, 6, 9]), ("last", vec![5, 9])] {
             let mut pulled = Vec::new();
             until("the group has the last event", || {
-                let page = server.orders("POST", &format!("/groups/{group}/pull"), "").expect(200).json();
+                let page = server.orders("POST", &format!("/groups/{group}/pull"), "").ok_json();
                 pulled.extend(page["events"].as_array().expect("events").iter().map(|it| it["data"].clone()));
                 pulled.last() == Some(&json!(9))
             });
@@ -100,10 +100,10 @@ fn a_second_correction_for_one_stage_and_event_is_refused() {
         server
             .orders("PUT", "", r#"{"name": "orders", "stages": {"check": {"filter": "true"}}}"#)
             .expect(200);
-        assert_eq!(server.orders("POST", "/dead/0", "6").expect(200).json()["sequence"], 1);
+        assert_eq!(server.orders("POST", "/dead/0", "6").ok_json()["sequence"], 1);
         let refused = server.orders("POST", "/dead/1", "7").expect(409);
         assert!(refused.text().contains("already resent with other data"), "{}", refused.text());
-        assert_eq!(server.orders("POST", "/dead/1", "6").expect(200).json()["duplicate"], true);
+        assert_eq!(server.orders("POST", "/dead/1", "6").ok_json()["duplicate"], true);
         assert_eq!(open(), 0);
         assert_eq!(server.orders("GET", "/events?bare=true", "").lines(), [5, 6]);
         server.stop(LONG).expect("nobody is busy");
@@ -114,18 +114,18 @@ fn a_second_correction_for_one_stage_and_event_is_refused() {
 fn a_letter_whose_resent_event_was_lost_can_be_resent_again() {
     within("a lost event is resent again", || {
         let scratch = new_directory();
-        let server = start(scratch.path());
+        let server = start(&scratch);
         server.orders("POST", "/events", "5").expect(200);
         server.orders("PUT", "/groups/work", "").expect(201);
-        let pulled = server.orders("POST", "/groups/work/pull", "").expect(200).json();
+        let pulled = server.orders("POST", "/groups/work/pull", "").ok_json();
         let rejection = json!({"sequences": [0], "lease": pulled["lease"]});
         server.orders("POST", "/groups/work/reject", &rejection.to_string()).expect(200);
         assert_eq!(server.orders("POST", "/dead/0", "").json()["sequence"], 1);
         server.stop(LONG).expect("nobody is busy");
-        let journal = scratch.path().join("orders/stream/journal");
+        let journal = scratch.join("orders/stream/journal");
         Truncation::plan(&journal, Some(1)).and_then(Truncation::apply).expect("truncated");
 
-        let server = start(scratch.path());
+        let server = start(&scratch);
         server.orders("POST", "/events", "6").expect(200);
         for _ in 0..2 {
             assert_eq!(server.orders("POST", "/dead/0", "").json()["sequence"], 2);
@@ -144,10 +144,10 @@ fn letters_that_cannot_be_read_keep_their_alert() {
         server.curl("/api/v1/disruptor/orders/events?until=a", "5").expect(200);
         server.stop(LONG).expect("nobody is busy");
         // A directory can't be read as the file in which earlier versions settled their letters.
-        std::fs::create_dir(scratch.path().join("orders/settled")).expect("created");
+        std::fs::create_dir(scratch.join("orders/settled")).expect("created");
 
-        let builder = local(scratch.path());
-        let server = builder.start().expect("started");
+        let builder = local(&scratch);
+        let server = builder.started();
         until("the alert is raised", || {
             server.get("/api/v1/alerts").text().contains("The dead letters can't be read")
         });
@@ -171,7 +171,7 @@ fn pages_of_letters_skip_settled_letters_and_end_at_a_size() {
             server.orders("DELETE", &format!("/dead/{number}"), "").expect(204);
         }
         let numbers = |query: &str| {
-            let letters = server.orders("GET", &format!("/dead?{query}"), "").expect(200).lines();
+            let letters = server.orders("GET", &format!("/dead?{query}"), "").ok_lines();
             letters.iter().map(|letter| letter["number"].as_i64().expect("a number")).collect::<Vec<_>>()
         };
         assert_eq!(numbers("limit=4"), [2, 3, 290, 300]);

@@ -8,10 +8,11 @@ use std::thread;
 use disruptor_server::Server;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
-use tempfile::TempDir;
-use testkit::{LONG, until};
+use testkit::{LONG, until, write_file};
 
-use crate::client::{EVENTS, Json, Requests, Response, configured_in, local, new_directory, read_head};
+use crate::client::{
+    EVENTS, Json, Requests, Response, Scratch, Starting, configured_in, local, new_directory, read_head,
+};
 
 const JSON: &str = "Content-Type: application/json";
 const LINES: &str = "Content-Type: application/x-ndjson";
@@ -23,14 +24,14 @@ fn configure(directory: &Path, memory: &str, pipeline: &str) -> disruptor_server
         "server: {{memory: {memory}}}\nallow: {{read: ['{allowed}']}}\n\
          pipelines:\n- {{name: other, size: 64}}\n- {{name: orders, size: 64, {pipeline}}}\n"
     );
-    std::fs::write(&config, text).expect("written");
+    write_file(&config, text);
     local(directory.join("data")).config(config)
 }
 
 /// Starts a server with the smallest budget. `pipeline` has further keys of the pipeline `orders`.
-fn start(pipeline: &str) -> (TempDir, Server, SocketAddr) {
+fn start(pipeline: &str) -> (Scratch, Server, SocketAddr) {
     let scratch = new_directory();
-    let server = configure(scratch.path(), "16 MiB", pipeline).start().expect("started");
+    let server = configure(&scratch, "16 MiB", pipeline).started();
     let address = server.address();
     (scratch, server, address)
 }
@@ -144,21 +145,21 @@ fn a_request_that_can_never_fit_is_refused_at_once() {
     // A parsed definition can need hundreds of times as much memory as its text.
     let tables = format!("x=[{}1]", "{a=1},".repeat(300_000));
     address.call("POST /api/v1/validate", &["Content-Type: application/toml"], tables.as_bytes()).expect(413);
-    assert_eq!(publish(address, "orders", JSON, &array(20)).expect(200).json()["sequence"], 19);
+    assert_eq!(publish(address, "orders", JSON, &array(20)).ok_json()["sequence"], 19);
     let lines = format!("{}\n", event(MIB / 2)).repeat(40);
-    assert_eq!(publish(address, "orders", LINES, lines.as_bytes()).expect(200).json()["events"], 40);
+    assert_eq!(publish(address, "orders", LINES, lines.as_bytes()).ok_json()["events"], 40);
 }
 
 #[test]
 #[ignore = "takes several seconds"]
 fn a_client_that_never_reads_a_large_response_loses_its_reservation() {
     let scratch = new_directory();
-    let config = scratch.path().join("server.yaml");
+    let config = scratch.join("server.yaml");
     let text = "server: {memory: 128 MiB, limits: {read_timeout: 2 s}}\n\
                 pipelines: [{name: orders, stages: {field: {map: '.a'}}}]\n";
-    std::fs::write(&config, text).expect("written");
-    let builder = local(scratch.path().join("data"));
-    let server = builder.config(config).start().expect("started");
+    write_file(&config, text);
+    let builder = local(scratch.join("data"));
+    let server = builder.config(config).started();
     let address = server.address();
     publish(address, "orders", JSON, &array(28)).expect(200);
     until("the strings are dead letters", || status(address)["stages"][0]["position"] == 28);
@@ -200,7 +201,7 @@ fn stalled_readers_hold_no_events_and_later_get_every_byte() {
 fn a_large_response_counts_until_its_client_has_read_it() {
     let scratch = new_directory();
     let pipeline = "stages: {fail: {map: 'error(\"no\")'}}";
-    let server = configure(scratch.path(), "64 MiB", pipeline).start().expect("started");
+    let server = configure(&scratch, "64 MiB", pipeline).started();
     let address = server.address();
     for _ in 0..8 {
         address.call(&format!("POST {EVENTS}?until=fail"), &[JSON], event(900_000).as_bytes()).expect(200);
@@ -216,7 +217,7 @@ fn a_large_response_counts_until_its_client_has_read_it() {
 #[test]
 fn one_client_cannot_take_all_connections() {
     let scratch = new_directory();
-    let server = configure(scratch.path(), "16 MiB", "").start().expect("started");
+    let server = configure(&scratch, "16 MiB", "").started();
     let mut open = Vec::new();
     let refusal = loop {
         let reader = read_head(send_head(server.address(), 2, &format!("GET {EVENTS}?follow=true"), ""));
@@ -235,8 +236,8 @@ fn one_client_cannot_take_all_connections() {
 #[test]
 fn a_server_at_its_limit_of_connections_is_alive_but_not_ready() {
     let scratch = new_directory();
-    let builder = configured_in(scratch.path(), "config.toml", "server.limits.connections = 1\n");
-    let server = builder.start().expect("started");
+    let builder = configured_in(&scratch, "config.toml", "server.limits.connections = 1\n");
+    let server = builder.started();
     let _only_connection = TcpStream::connect(server.address()).expect("connected");
     // On a busy machine, a probe can arrive after the server has stopped waiting for it.
     for target in ["/health/live", "/health/live?from=kubelet", "http://localhost/health/live"] {
@@ -269,11 +270,11 @@ fn inputs_and_idempotency_keys_count_against_the_budget() {
 #[test]
 fn an_archive_whose_window_exceeds_the_budget_is_reported() {
     let scratch = new_directory();
-    let path = scratch.path().join("orders.ndjson.zst");
+    let path = scratch.join("orders.ndjson.zst");
     // A zstd frame with a window of 64 MiB, and one raw block with a line.
-    std::fs::write(&path, b"\x28\xb5\x2f\xfd\x00\x80\x11\0\x001\n").expect("written");
+    write_file(&path, b"\x28\xb5\x2f\xfd\x00\x80\x11\0\x001\n");
     let input = format!("inputs: {{old: {{file: {{path: '{}'}}}}}}", path.display());
-    let server = configure(scratch.path(), "16 MiB", &input).start().expect("started");
+    let server = configure(&scratch, "16 MiB", &input).started();
     let has_cause = || status(server.address()).to_string().contains("decompressing needs 64 MiB");
     until("the input names the cause", has_cause);
 }
@@ -287,9 +288,9 @@ fn the_budget_is_checked_shown_and_reloaded() {
     for line in ["disruptor_memory_limit_bytes 16777216", "disruptor_memory_used_bytes{use=\"requests\"} 0"] {
         assert!(metrics.text().lines().any(|it| it == line), "{line}");
     }
-    let error = configure(scratch.path(), "1 MiB", "").check().expect_err("too small").to_string();
+    let error = configure(&scratch, "1 MiB", "").check().expect_err("too small").to_string();
     assert!(error.contains("server.yaml:1:") && error.contains("at least 16 MiB"), "{error}");
-    drop(configure(scratch.path(), "64 MiB", ""));
+    drop(configure(&scratch, "64 MiB", ""));
     server.reload().expect("reloaded");
     assert_eq!(memory(address)["limit"], 64 * MIB);
 }
@@ -301,13 +302,13 @@ fn a_stored_pipeline_whose_ring_exceeds_the_budget_opens_with_a_smaller_ring() {
         let definition = format!(r#"{{"name": "{name}", "size": 262144}}"#);
         address.call("POST /api/v1/disruptor", &[JSON], definition.as_bytes())
     };
-    let server = configure(scratch.path(), "1 GiB", "").start().expect("started");
+    let server = configure(&scratch, "1 GiB", "").started();
     create(server.address(), "large").expect(201);
     publish(server.address(), "large", JSON, b"1").expect(200);
     server.stop(LONG).expect("stopped");
 
-    let server = configure(scratch.path(), "16 MiB", "").start().expect("started");
-    assert_eq!(publish(server.address(), "large", JSON, b"2").expect(200).json()["sequence"], 1);
+    let server = configure(&scratch, "16 MiB", "").started();
+    assert_eq!(publish(server.address(), "large", JSON, b"2").ok_json()["sequence"], 1);
     assert!(used(server.address(), "pipelines") <= 8 * MIB);
     assert!(create(server.address(), "new").expect(422).text().contains("the queue needs"));
 }
@@ -325,7 +326,7 @@ fn a_stage_waits_when_its_dead_letters_exhaust_their_share_and_resumes_with_a_la
     assert!((MIB..=4 * MIB).contains(&used(address, "outcomes")) && stage()["lag"] != 0);
     publish(address, "other", JSON, b"1").expect(200);
 
-    drop(configure(scratch.path(), "128 MiB", stages));
+    drop(configure(&scratch, "128 MiB", stages));
     server.reload().expect("reloaded");
     until("every event is a dead letter", || stage()["counts"]["dead"] == 500);
 }
@@ -339,7 +340,7 @@ fn keys_beyond_their_share_move_to_the_disk_and_still_count_after_a_restart() {
     let publish = |server: &Server, tenant: usize, key: usize| {
         let request = format!("POST /api/v1/disruptor/t{tenant}/events");
         let headers = [JSON, &format!("Idempotency-Key: {key}")];
-        server.call(&request, &headers, batch.as_bytes()).expect(200).json()["duplicate"] == true
+        server.call(&request, &headers, batch.as_bytes()).ok_json()["duplicate"] == true
     };
     for tenant in 0..TENANTS {
         server.curl("/api/v1/disruptor", format!(r#"{{"name": "t{tenant}", "size": 4096}}"#)).expect(201);
@@ -353,6 +354,6 @@ fn keys_beyond_their_share_move_to_the_disk_and_still_count_after_a_restart() {
         // All keys together would take 12 MiB.
         assert!(used(server.address(), "ids") <= 9 * MIB);
         server.stop(LONG).expect("stopped");
-        server = configure(scratch.path(), "16 MiB", "").start().expect("started");
+        server = configure(&scratch, "16 MiB", "").started();
     }
 }

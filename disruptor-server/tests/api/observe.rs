@@ -11,10 +11,10 @@ use disruptor_server::pipeline::{Event, Stage, Verdict};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{EVENTS, Json, Requests, local, new_directory};
+use crate::client::{EVENTS, Json, Requests, Scratch, Starting, local, new_directory};
 
-fn builder(scratch: &tempfile::TempDir) -> Builder {
-    local(scratch.path())
+fn builder(scratch: &Scratch) -> Builder {
+    local(scratch)
 }
 
 fn agent(name: &str) -> AgentOptions<u64> {
@@ -24,7 +24,7 @@ fn agent(name: &str) -> AgentOptions<u64> {
 /// Returns the alerts as `LEVEL KIND PIPELINE/STAGE`. Disk alerts are omitted, because the test machine's
 /// disk may be nearly full.
 fn alerts(server: SocketAddr, query: &str) -> Vec<String> {
-    let overview = server.get(&format!("/api/v1/overview?{query}")).expect(200).json();
+    let overview = server.get(&format!("/api/v1/overview?{query}")).ok_json();
     let all = overview["alerts"].as_array().expect("a list").iter().filter(|alert| alert["kind"] != "disk");
     let line = |alert: &Value| {
         let text = |field: &str| alert[field].as_str().unwrap_or_default().to_owned();
@@ -67,7 +67,7 @@ fn three_kinds_of_source_appear_alike_and_a_stall_is_blamed_on_its_own_stage() {
         }
     };
     let builder = builder(&scratch).stage("first", stage).agents(Arc::clone(&engine));
-    let server = builder.monitor("ticks", running.monitor()).start().expect("started");
+    let server = builder.monitor("ticks", running.monitor()).started();
     let address = server.address();
     let orders = r#"{"name": "orders", "flow": "< journal -> first -> second >",
         "stages": {"second": {"filter": "true"}}}"#;
@@ -115,11 +115,11 @@ fn health_and_metrics_report_a_critical_alert_and_the_server_stays_in_the_load_b
     // The server uses the alert limits that are set for the engine's own hook.
     let limits = AlertLimits::default().critical_after(Duration::from_millis(1));
     let engine = Arc::new(Engine::builder().agent(risk).on_alert(limits, |_| {}).start().expect("started"));
-    let server = builder(&scratch).agents_as("trades", Arc::clone(&engine)).start().expect("started");
+    let server = builder(&scratch).agents_as("trades", Arc::clone(&engine)).started();
     let address = server.address();
     let _ = engine.publisher().publish(1).expect("published");
     // Poll only `/health`. It must turn critical even if no client ever requests the alerts.
-    let health = || address.get("/health").expect(200).json();
+    let health = || address.get("/health").ok_json();
     until("it is critical", || health() == json!({"healthy": true, "problems": {}, "status": "critical"}));
     let alert = r#"alert{pipeline="trades",stage="risk",kind="stuck",level="critical"}"#;
     until("the alert is exported", || metric(address, alert) == Some(1.0));
@@ -140,11 +140,11 @@ fn a_failed_pipeline_is_critical_until_its_next_run_replaces_it() {
         pipeline.spawn().expect("started")
     };
     let (mut producer, running) = spawn();
-    let server = builder(&scratch).monitor("ticks", running.monitor()).start().expect("started");
+    let server = builder(&scratch).monitor("ticks", running.monitor()).started();
     producer.publish(|_| {}).expect("published");
     until("it has failed", || alerts(server.address(), "") == ["critical unavailable ticks/"]);
     assert!(server.get("/api/v1/disruptor/ticks/health").expect(503).text().contains("no limit"));
-    assert_eq!(server.get("/health").expect(200).json()["status"], "critical");
+    assert_eq!(server.get("/health").ok_json()["status"], "critical");
     assert!(running.join().is_err());
 
     let (_producer, running) = spawn();
@@ -171,7 +171,7 @@ fn a_stage_that_cannot_load_its_snapshot_is_critical_at_once() {
     }
 
     let scratch = new_directory();
-    let start = || builder(&scratch).stage("sum", || Forgetful).start().expect("started");
+    let start = || builder(&scratch).stage("sum", || Forgetful).started();
     let server = start();
     server.curl("/api/v1/disruptor", r#"{"name": "orders", "flow": "< journal -> sum >"}"#).expect(201);
     server.curl(&format!("{EVENTS}?until=sum"), "1").expect(200);
@@ -189,8 +189,8 @@ fn a_stage_that_cannot_load_its_snapshot_is_critical_at_once() {
 fn a_drained_agent_is_reported_and_cannot_be_restarted() {
     let scratch = new_directory();
     let engine = Engine::builder().agent(agent("sum")).agent(agent("next").after("sum"));
-    let engine = Arc::new(engine.durable(scratch.path().join("engine.data")).start().expect("started"));
-    let server = builder(&scratch).agents(Arc::clone(&engine)).start().expect("started");
+    let engine = Arc::new(engine.durable(scratch.join("engine.data")).start().expect("started"));
+    let server = builder(&scratch).agents(Arc::clone(&engine)).started();
     let _ = engine.control("sum", Control::Drain).expect("sent");
     let _ = engine.publisher().publish(1).expect("published");
     until("it is reported", || alerts(server.address(), "") == ["warning stopped agents/sum"]);
@@ -208,7 +208,7 @@ fn names_never_clash() {
     assert!(error("agents-2").contains("two monitors or engines are called `agents-2`"));
     assert!(error("a\"b").contains("can't be the name"));
 
-    let server = two.start().expect("started");
+    let server = two.started();
     server.curl("/api/v1/disruptor", r#"{"name": "agents"}"#).expect(201);
     let overview = server.get("/api/v1/overview").json();
     assert_eq!(names(&overview["pipelines"]), ["agents", "agents.embedded", "agents-2"]);
@@ -219,7 +219,7 @@ fn names_never_clash() {
 #[ignore = "takes several seconds"]
 fn metrics_keep_the_classic_format_and_have_latency_outcomes_and_disk_use() {
     let scratch = new_directory();
-    let server = builder(&scratch).start().expect("started");
+    let server = builder(&scratch).started();
     let address = server.address();
     address
         .curl("/api/v1/disruptor", r#"{"name": "orders", "stages": {"check": {"filter": ". > 1"}}}"#)
@@ -261,6 +261,6 @@ fn metrics_keep_the_classic_format_and_have_latency_outcomes_and_disk_use() {
 
     // The server measures disk usage immediately at startup.
     server.stop(Duration::from_secs(60)).expect("stopped");
-    let server = builder(&scratch).start().expect("started");
+    let server = builder(&scratch).started();
     assert!(metric(server.address(), r#"pipeline_disk_bytes{pipeline="orders"}"#) > Some(0.0));
 }

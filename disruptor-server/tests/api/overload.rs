@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::value::to_raw_value;
 use socket2::{Domain, Socket, Type};
-use testkit::{LONG, Process, until};
+use testkit::{LONG, Process, until, write_file};
 use tungstenite::{Message, WebSocket};
 
 use crate::client::{Json, call, get, local, new_directory};
@@ -74,7 +74,7 @@ fn serve(directory: &Path) {
          pipelines: [{{name: orders}}, {{name: letters, stages: {{fail: {{map: 'error(\"no\")'}}}}}}]\n",
         BUDGET / MIB
     );
-    std::fs::write(directory.join("server.yaml"), config).expect("written");
+    write_file(directory.join("server.yaml"), config);
     // An unoptimized build copies finished JSON far faster than it escapes a string.
     let half = to_raw_value(&"x".repeat(LARGE / 2)).expect("JSON");
     let copy = half.clone();
@@ -255,7 +255,7 @@ fn no_kind_of_request_takes_the_server_beyond_twice_its_budget() {
         return serve(Path::new(&directory));
     }
     let scratch = new_directory();
-    let rig = Rig::start(scratch.path());
+    let rig = Rig::start(&scratch);
     let (count, size) = (DEMAND / LARGE, LARGE.to_string());
     let event = format!("\"{}\"", "x".repeat(LARGE));
     assert!(!rig.has_alert());

@@ -1,6 +1,6 @@
 //! The dashboard through a real socket.
 
-use crate::client::{Json, Requests, local, new_directory, start_fresh};
+use crate::client::{Json, Requests, Starting, local, new_directory, start_fresh};
 use disruptor_server::{Role, Server, Token};
 
 #[test]
@@ -36,7 +36,7 @@ fn the_address_of_the_server_answers_with_the_dashboard_and_strict_headers() {
 fn a_token_protects_the_data_but_not_the_dashboard() {
     let scratch = new_directory();
     let (secret, token) = Token::generate("test", Role::Read).expect("random");
-    let server = local(scratch.path()).token(token).start().expect("started");
+    let server = local(&scratch).token(token).started();
     for file in ["/", "/page/style.css", "/page/main.js"] {
         server.get(file).expect(200);
     }
@@ -47,7 +47,7 @@ fn a_token_protects_the_data_but_not_the_dashboard() {
 
 /// Starts a server with a pipeline whose stage fails for everything that isn't a number.
 fn start_strict(directory: &std::path::Path) -> Server {
-    let server = local(directory).start().expect("started");
+    let server = local(directory).started();
     let strict = br#"{"name": "strict", "stages": {"double": {"map": ". * 2"}}}"#;
     let created = server.send("POST /api/v1/disruptor", strict);
     assert!(matches!(created.status, 200 | 201), "{created:?}");
@@ -57,7 +57,7 @@ fn start_strict(directory: &std::path::Path) -> Server {
 #[test]
 fn failed_events_are_an_alert_until_they_are_sent_again_or_dismissed_also_after_a_restart() {
     let scratch = new_directory();
-    let server = start_strict(scratch.path());
+    let server = start_strict(&scratch);
     let dead = "/api/v1/disruptor/strict/dead";
     assert_eq!(server.get(dead).expect(200).text(), "");
     let page = || server.call(&format!("GET {dead}"), &["Accept: application/json"], b"").json();
@@ -70,20 +70,20 @@ fn failed_events_are_an_alert_until_they_are_sent_again_or_dismissed_also_after_
     assert_eq!(page(), serde_json::json!({"letters": server.get(dead).lines()}));
     // The disk of the machine that runs the tests may be nearly full.
     let alerts = |server: &Server| {
-        let alerts = server.get("/api/v1/alerts").expect(200).json();
+        let alerts = server.get("/api/v1/alerts").ok_json();
         let alerts = alerts.as_array().expect("a list").iter().filter(|alert| alert["kind"] != "disk");
         alerts.map(|alert| (alert["kind"].clone(), alert["events"].clone())).collect::<Vec<_>>()
     };
     assert_eq!(alerts(&server), [("dead_letters".into(), 3.into())]);
 
-    let sent = server.send(&format!("POST {dead}/1"), b"21").expect(200).json();
+    let sent = server.send(&format!("POST {dead}/1"), b"21").ok_json();
     assert_eq!(sent["sequence"], 3);
     server.send(&format!("DELETE {dead}/0"), b"").expect(204);
     server.stop(std::time::Duration::from_secs(30)).expect("stopped");
 
-    let server = start_strict(scratch.path());
+    let server = start_strict(&scratch);
     let numbers = |query: &str| {
-        let letters = server.get(&format!("{dead}?{query}")).expect(200).lines();
+        let letters = server.get(&format!("{dead}?{query}")).ok_lines();
         letters.iter().map(|letter| letter["number"].as_i64().expect("a number")).collect::<Vec<_>>()
     };
     assert_eq!(numbers(""), [2]);
@@ -91,7 +91,7 @@ fn failed_events_are_an_alert_until_they_are_sent_again_or_dismissed_also_after_
         (numbers("done=true&newest=true&limit=2"), numbers("done=true&newest=true&from=1")),
         (vec![2, 1], vec![1, 0])
     );
-    let again = server.send(&format!("POST {dead}/1"), b"").expect(200).json();
+    let again = server.send(&format!("POST {dead}/1"), b"").ok_json();
     assert_eq!((&again["sequence"], &again["duplicate"]), (&3.into(), &true.into()));
     server.send(&format!("DELETE {dead}/2"), b"").expect(204);
     assert_eq!(alerts(&server), []);
@@ -100,11 +100,11 @@ fn failed_events_are_an_alert_until_they_are_sent_again_or_dismissed_also_after_
 #[test]
 fn the_history_has_a_value_for_each_step_and_wrong_questions_are_refused() {
     let scratch = new_directory();
-    let server = start_strict(scratch.path());
-    let all = server.get("/api/v1/history?points=60").expect(200).json();
+    let server = start_strict(&scratch);
+    let all = server.get("/api/v1/history?points=60").ok_json();
     assert_eq!(all["step"], 60);
     let path = "/api/v1/disruptor/strict/history";
-    let day = server.get(&format!("{path}?span=day")).expect(200).json();
+    let day = server.get(&format!("{path}?span=day")).ok_json();
     assert_eq!((&day["step"], day["published"].as_array().map(Vec::len)), (&120.into(), Some(720)));
     server.get("/api/v1/disruptor/stricter/history").expect(404);
     let refused = server.get(&format!("{path}?span=week")).expect(400);

@@ -8,9 +8,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestError, TestRng, TestRunner};
-use testkit::LONG;
+use testkit::{LONG, write_file};
 
-use crate::client::{EVENTS, Json, Requests, local, new_directory, read_head};
+use crate::client::{EVENTS, Json, Requests, Starting, local, new_directory, read_head};
 
 const TARGETS: &[&str] = &[
     "/api/v1/disruptor/missing/events",
@@ -113,12 +113,11 @@ fn connect_to_hyper(server: SocketAddr) -> TcpStream {
 #[test]
 fn both_paths_respond_and_store_alike() {
     let scratch = new_directory();
-    let config = scratch.path().join("config.toml");
-    std::fs::write(&config, "server.limits.max_request = '150 B'\n[[pipelines]]\nname = 'orders'\n")
-        .expect("written");
+    let config = scratch.join("config.toml");
+    write_file(&config, "server.limits.max_request = '150 B'\n[[pipelines]]\nname = 'orders'\n");
     let [fast, hyper] = ["fast", "hyper"].map(|name| {
-        let builder = local(scratch.path().join(name));
-        builder.config(&config).start().expect("started")
+        let builder = local(scratch.join(name));
+        builder.config(&config).started()
     });
     // The servers keep their events, so a failing case can't be shrunk.
     let config = Config { cases: 400, max_shrink_iters: 0, failure_persistence: None, ..Config::default() };
@@ -138,7 +137,7 @@ fn both_paths_respond_and_store_alike() {
         panic!("{reason}");
     }
     let [direct, expected] = [fast, hyper].map(|server| {
-        let mut events = server.get(EVENTS).expect(200).lines();
+        let mut events = server.get(EVENTS).ok_lines();
         events.iter_mut().for_each(|event| event["time"] = 0.into());
         events
     });

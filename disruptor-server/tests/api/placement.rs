@@ -9,7 +9,7 @@ use disruptor_service::disruptor;
 use serde_json::Value;
 use testkit::until;
 
-use crate::client::{Json, Requests, configured_in, new_directory};
+use crate::client::{Json, Requests, Starting, configured_in, new_directory};
 
 disruptor! {
     struct Probe;
@@ -36,7 +36,7 @@ fn builder(directory: &Path, config: &str) -> Builder {
 
 /// Starts a server with these keys for the service, and returns it with the thread that runs the stage.
 fn start(directory: &Path, keys: &str) -> (Server, String) {
-    let server = builder(directory, &format!("[server.services.probe]\n{keys}")).start().expect("started");
+    let server = builder(directory, &format!("[server.services.probe]\n{keys}")).started();
     let mut reply = Value::Null;
     until("a reply", || {
         reply = server.curl("/api/v1/disruptor/probe/call", "where?").json()["reply"].take();
@@ -51,7 +51,7 @@ fn a_stage_runs_on_the_configured_core() {
     let cores: Vec<_> = allowed.split([',', '-']).collect();
     for core in [cores[0], cores[cores.len() - 1]] {
         let scratch = new_directory();
-        let (_server, thread) = start(scratch.path(), &format!("cores = {core}"));
+        let (_server, thread) = start(&scratch, &format!("cores = {core}"));
         assert_eq!(status_of(&thread, "Cpus_allowed_list:"), core);
     }
 }
@@ -59,12 +59,12 @@ fn a_stage_runs_on_the_configured_core() {
 #[test]
 fn an_idle_stage_sleeps_or_spins_as_configured() {
     let scratch = new_directory();
-    let (server, thread) = start(scratch.path(), "wait_strategy = 'blocking'");
+    let (server, thread) = start(&scratch, "wait_strategy = 'blocking'");
     until("the stage to sleep", || status_of(&thread, "State:").starts_with('S'));
     drop(server);
 
     let scratch = new_directory();
-    let (_server, thread) = start(scratch.path(), "wait_strategy = 'busy_spin'");
+    let (_server, thread) = start(&scratch, "wait_strategy = 'busy_spin'");
     // Any strategy that sleeps uses far less than this between two sleeps.
     const SPIN_NANOS: u64 = 30_000_000;
     let ran_nanos = || -> u64 {
@@ -85,7 +85,7 @@ fn an_idle_stage_sleeps_or_spins_as_configured() {
 fn a_start_reports_unknown_services_and_impossible_cores_with_their_lines() {
     let scratch = new_directory();
     let config = "[server.services]\nprobe.cores = 60000\nprobes.cores = 0\nother.wait_strategy = 'blocking'";
-    let builder = builder(scratch.path(), config);
+    let builder = builder(&scratch, config);
     builder.check().expect("another program or machine may fit the file");
     let error = builder.start().expect_err("refused");
     assert!(matches!(error, Error::Config(_)), "{error}");
@@ -97,5 +97,5 @@ fn a_start_reports_unknown_services_and_impossible_cores_with_their_lines() {
     ] {
         assert!(error.to_string().contains(words), "{error}");
     }
-    assert!(!scratch.path().join("data/probe").exists(), "nothing has started");
+    assert!(!scratch.join("data/probe").exists(), "nothing has started");
 }

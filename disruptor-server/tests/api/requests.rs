@@ -109,7 +109,7 @@ fn an_unused_part_gets_a_warning_and_an_unused_safeguard_an_error() {
     server.send(&format!("DELETE {ORDERS}?dryRun=true"), b"").expect(400);
     server.send(&format!("PUT {ORDERS}?Revision=a"), definition).expect(400);
     server.call(&publish, &["Transfer-Encoding: gzip, chunked"], b"1\r\n1\r\n0\r\n\r\n").expect(400);
-    assert_eq!(server.get(EVENTS).expect(200).lines().len(), 3);
+    assert_eq!(server.get(EVENTS).ok_lines().len(), 3);
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use disruptor_server::pipeline::{Event, Verdict};
 use disruptor_server::{Error, Server, try_file};
-use testkit::within;
+use testkit::{within, write_file};
 use tokio::runtime::Builder;
 use tokio::sync::{mpsc, oneshot};
 
@@ -27,11 +27,11 @@ fn a_server_starts_reloads_stops_and_is_dropped_inside_a_runtime() {
         server.curl(EVENTS, "1").expect(200);
         server.reload().expect("reloaded");
         // A server that fails to start also drops its own runtime, which must not panic inside this one.
-        let taken = Server::builder().bind(server.address().to_string()).data(scratch.path()).start();
+        let taken = Server::builder().bind(server.address().to_string()).data(&scratch).start();
         assert!(matches!(taken, Err(Error::Bind { .. })), "{taken:?}");
         server.stop(TIMEOUT).expect("stopped");
 
-        let server = start(scratch.path());
+        let server = start(&scratch);
         assert_eq!(server.get(EVENTS).lines().len(), 1);
         drop(server);
     });
@@ -42,7 +42,7 @@ fn an_awaited_stop_lets_a_stage_finish_that_waits_for_a_task() {
     in_each_runtime(async || {
         let scratch = new_directory();
         let (ask, mut questions) = mpsc::unbounded_channel();
-        let builder = local(scratch.path()).stage("ask", move || {
+        let builder = local(&scratch).stage("ask", move || {
             let ask = ask.clone();
             move |_: &Event<'_>| {
                 let (reply, verdict) = oneshot::channel::<Verdict>();
@@ -67,11 +67,11 @@ fn an_awaited_stop_lets_a_stage_finish_that_waits_for_a_task() {
 fn examples_run_inside_a_runtime() {
     in_each_runtime(async || {
         let scratch = new_directory();
-        let file = scratch.path().join("orders.yaml");
+        let file = scratch.join("orders.yaml");
         let text = "name: orders\nstages: {check: {filter: '. > 0'}}\n\
                     examples: [{given: [0], rejects: {check: [check]}}]\n";
-        std::fs::write(&file, text).expect("written");
-        let results = try_file(&file, &scratch.path().join("data")).expect("tried");
+        write_file(&file, text);
+        let results = try_file(&file, &scratch.join("data")).expect("tried");
         assert!(results[0].1[0].differences.is_empty(), "{results:?}");
     });
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
-use testkit::until;
+use testkit::{until, write_file};
 
 use crate::client::{Json, Requests, Response, configured_in, new_directory};
 
@@ -80,7 +80,7 @@ fn is_server_wide(route: &str) -> bool {
 #[test]
 fn no_route_reveals_or_changes_a_pipeline_outside_the_scope() {
     let scratch = new_directory();
-    let shared = Shared::start(scratch.path(), Role::Admin);
+    let shared = Shared::start(&scratch, Role::Admin);
     for name in ["orders", "secret-plans"] {
         shared.operator(&format!("POST /api/v1/disruptor/{name}/stop"), "").expect(200);
         shared.operator(&format!("POST /api/v1/disruptor/{name}/events"), "1").expect(200);
@@ -114,7 +114,7 @@ fn no_route_reveals_or_changes_a_pipeline_outside_the_scope() {
             assert!(!answer.text().contains("secret-plans"), "{route}: {}", answer.text());
         }
     }
-    assert_eq!(shared.operator("GET /api/v1/disruptor/secret-plans", "").expect(200).json()["next"], 1);
+    assert_eq!(shared.operator("GET /api/v1/disruptor/secret-plans", "").ok_json()["next"], 1);
     assert_eq!(
         shared.scoped("GET /api/v1/disruptor/team-b", "").expect(404).json()["known"],
         json!(["team-a"])
@@ -131,7 +131,7 @@ fn no_route_reveals_or_changes_a_pipeline_outside_the_scope() {
 fn every_route_needs_a_token_with_the_role_for_what_it_does() {
     for role in [Role::Read, Role::Write] {
         let scratch = new_directory();
-        let shared = Shared::start(scratch.path(), role);
+        let shared = Shared::start(&scratch, role);
         for route in routes() {
             let needed = match (route.split(' ').next(), route.rsplit('/').next()) {
                 (Some("GET"), _) | (_, Some("query" | "tickets")) => Role::Read,
@@ -157,25 +157,25 @@ fn every_route_needs_a_token_with_the_role_for_what_it_does() {
 #[test]
 fn a_batch_with_a_pipeline_outside_the_scope_publishes_nothing() {
     let scratch = new_directory();
-    let shared = Shared::start(scratch.path(), Role::Write);
+    let shared = Shared::start(&scratch, Role::Write);
     shared.scoped("POST /api/v1/events/batch", r#"{"orders": [1], "\u0073ecret-plans": [1]}"#).expect(403);
     let missing = shared.scoped("POST /api/v1/events/batch", r#"{"team-b": [1]}"#).expect(404);
     assert_eq!(missing.json()["known"], json!(["orders", "team-a"]));
     let published = shared.scoped("POST /api/v1/events/batch", r#"{"orders": [1], "team-a": [1]}"#);
-    assert_eq!(published.expect(200).json()["orders"]["sequence"], 0);
+    assert_eq!(published.ok_json()["orders"]["sequence"], 0);
 }
 
 #[test]
 fn a_definition_reaches_neither_other_pipelines_nor_the_host() {
     let scratch = new_directory();
-    let shared = Shared::start(scratch.path(), Role::Admin);
+    let shared = Shared::start(&scratch, Role::Admin);
     let stage = |stage: Value| json!({"name": "team-a", "stages": {"s": stage}});
     for definition in [
         json!({"name": "other"}),
         stage(json!({"route": {"to": "secret-plans"}})),
         stage(json!({"route": {"to": "orders", "by": ".a", "cases": {"b": "missing"}}})),
         stage(json!({"exec": {"program": "cat"}})),
-        stage(json!({"file": {"directory": scratch.path().join("out")}})),
+        stage(json!({"file": {"directory": scratch.join("out")}})),
         stage(json!({"nats": {"url": "nats://127.0.0.1:1", "subject": "a"}})),
         json!({"name": "team-a", "inputs": {"i": {"tcp": {"bind": "127.0.0.1:0"}}}}),
     ] {
@@ -200,7 +200,7 @@ fn a_definition_reaches_neither_other_pipelines_nor_the_host() {
 #[test]
 fn errors_of_stages_name_no_pipeline_outside_the_scope() {
     let scratch = new_directory();
-    let shared = Shared::start(scratch.path(), Role::Admin);
+    let shared = Shared::start(&scratch, Role::Admin);
     let route = |from, to| json!({"name": from, "stages": {"s": {"route": {"to": to}}}}).to_string();
     shared.operator("POST /api/v1/disruptor", &route("teams-b", "orders")).expect(201);
     shared.operator("POST /api/v1/disruptor", &route("team-c", "teams-b")).expect(201);
@@ -218,15 +218,15 @@ fn errors_of_stages_name_no_pipeline_outside_the_scope() {
 fn the_public_health_route_names_only_pipelines_that_the_caller_may_see() {
     let scratch = new_directory();
     for name in ["team-broken", "secret-broken"] {
-        let shared = Shared::start(scratch.path(), Role::Read);
+        let shared = Shared::start(&scratch, Role::Read);
         shared.operator("POST /api/v1/disruptor", &json!({"name": name}).to_string()).expect(201);
     }
     for name in ["team-broken", "secret-broken"] {
-        let stream = scratch.path().join("data").join(name).join("stream");
+        let stream = scratch.join("data").join(name).join("stream");
         std::fs::remove_dir_all(&stream).expect("removed");
-        std::fs::write(&stream, "not a directory").expect("written");
+        write_file(&stream, "not a directory");
     }
-    let shared = Shared::start(scratch.path(), Role::Read);
+    let shared = Shared::start(&scratch, Role::Read);
     let names = |answer: Response| {
         answer.json()["problems"].as_object().expect("a map").keys().cloned().collect::<Vec<_>>()
     };
@@ -238,7 +238,7 @@ fn the_public_health_route_names_only_pipelines_that_the_caller_may_see() {
 #[test]
 fn a_mistake_in_a_scope_is_an_error_and_never_widens_the_token() {
     let scratch = new_directory();
-    let file = scratch.path().join("config.yaml");
+    let file = scratch.join("config.yaml");
     let entry = format!("  - name: a\n    role: read\n    sha256: {}\n", "a".repeat(64));
     for (more, expected) in [
         ("    pipelines:\n".to_owned(), "empty list"),
@@ -247,7 +247,7 @@ fn a_mistake_in_a_scope_is_an_error_and_never_widens_the_token() {
         ("    pipeline: [a]\n".to_owned(), "`pipelines`"),
         (format!("{entry}    pipelines: [a]\n"), "more than once"),
     ] {
-        std::fs::write(&file, format!("server:\n  tokens:\n{entry}{more}")).expect("written");
+        write_file(&file, format!("server:\n  tokens:\n{entry}{more}"));
         let error = Server::builder().config(&file).check().expect_err(&more).to_string();
         assert!(error.contains(expected), "{error}");
     }

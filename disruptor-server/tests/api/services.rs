@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use testkit::until;
 
-use crate::client::{Json, Requests, Response, local, new_directory};
+use crate::client::{Json, Requests, Response, Starting, local, new_directory};
 
 const TILL: &str = "/api/v1/disruptor/till";
 const POISON: i64 = 13;
@@ -94,13 +94,13 @@ fn builder(data: &Path, build: &Arc<Build>, version: u32) -> Builder {
 }
 
 fn start(data: &Path, build: &Arc<Build>) -> Server {
-    let server = builder(data, build, 1).start().expect("started");
+    let server = builder(data, build, 1).started();
     wait_for(server.address(), "live");
     server
 }
 
 fn status(server: SocketAddr) -> Value {
-    server.get(&format!("{TILL}/service")).expect(200).json()
+    server.get(&format!("{TILL}/service")).ok_json()
 }
 
 fn wait_for(server: SocketAddr, phase: &str) -> Value {
@@ -113,7 +113,7 @@ fn post(server: SocketAddr, route: &str, body: impl ToString) -> Response {
 }
 
 fn sell(server: SocketAddr, amount: i64) -> Value {
-    post(server, "call", json!({"amount": amount})).expect(200).json()
+    post(server, "call", json!({"amount": amount})).ok_json()
 }
 
 fn sell_once(server: SocketAddr, key: &str, amount: i64, query: &str) -> Response {
@@ -122,7 +122,7 @@ fn sell_once(server: SocketAddr, key: &str, amount: i64, query: &str) -> Respons
 }
 
 fn total(server: SocketAddr) -> Value {
-    post(server, "query", "").expect(200).json()["reply"].take()
+    post(server, "query", "").ok_json()["reply"].take()
 }
 
 fn code(response: Response) -> (u16, String) {
@@ -130,7 +130,7 @@ fn code(response: Response) -> (u16, String) {
 }
 
 fn alert(server: SocketAddr) -> Value {
-    let alerts = server.get("/api/v1/alerts").expect(200).json();
+    let alerts = server.get("/api/v1/alerts").ok_json();
     alerts.as_array().into_iter().flatten().find(|it| it["pipeline"] == "till").cloned().unwrap_or_default()
 }
 
@@ -147,7 +147,7 @@ fn amounts(server: SocketAddr, pipeline: &str, query: &str) -> Vec<Value> {
 #[test]
 fn calls_queries_and_retries_work_on_both_paths_and_after_a_restart() {
     let (scratch, build) = (new_directory(), Arc::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     let address = server.address();
     assert_eq!(post(address, "query", "").text(), "{\"sequence\":-1,\"reply\":0}\n");
     let first = sell_once(address, "a", 5, "").expect(200);
@@ -156,12 +156,12 @@ fn calls_queries_and_retries_work_on_both_paths_and_after_a_restart() {
     assert_eq!(sell_once(address, "a", 5, "?timeout=60").text(), first.text());
     assert_eq!(code(sell_once(address, "a", 6, "")), (422, "idempotency_key_reused".into()));
     let second = sell(address, 3);
-    let seen = post(address, &format!("query?after={}", second["sequence"]), 2).expect(200).json();
+    let seen = post(address, &format!("query?after={}", second["sequence"]), 2).ok_json();
     assert!(seen["reply"] == 4 && seen["sequence"].as_i64() >= second["sequence"].as_i64(), "{seen}");
     assert_eq!(post(address, "query?after=999&timeout=0", "").status, 503);
     server.stop(Duration::from_secs(60)).expect("stopped");
 
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     assert!(status(server.address())["snapshot"].is_object(), "a graceful stop writes a snapshot");
     assert_eq!(sell_once(server.address(), "a", 5, "").text(), first.text());
     assert_eq!(total(server.address()), 8);
@@ -174,7 +174,7 @@ fn a_retry_gets_its_reply_from_a_build_that_parses_its_body_differently() {
         let key = format!("Idempotency-Key: {key}");
         server.call(&format!("POST {TILL}/call"), &[&key], body.as_bytes())
     };
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     let first = send(&server, "a", r#"{"amount": 5, "weight": 1}"#).expect(200);
     assert_eq!(send(&server, "a", r#"{"amount": 5, "weight": 1.0}"#).text(), first.text());
     server.stop(Duration::from_secs(60)).expect("stopped");
@@ -186,7 +186,7 @@ fn a_retry_gets_its_reply_from_a_build_that_parses_its_body_differently() {
     };
     for (parse, other) in [(in_cents, 422), (|_| Err("a field is missing".into()), 400)] {
         let till = Served::with_formats(Till { sum: Sum(0, Arc::default()) }.service(), parse, |total| total);
-        let server = plain(scratch.path()).service("till", till).start().expect("started");
+        let server = plain(&scratch).service("till", till).started();
         wait_for(server.address(), "live");
         assert_eq!(send(&server, "a", "{\"weight\":1,\n\"amount\":5}").text(), first.text());
         assert_eq!(send(&server, "a", r#"{"amount": 6, "weight": 1}"#).status, other);
@@ -202,21 +202,21 @@ fn a_reply_that_json_would_change_fails_its_call() {
     let parse = |body: &[u8]| Ok::<Sale, BoxError>(serde_json::from_slice(body)?);
     let till = Till { sum: Sum(0, Arc::default()) }.service();
     let till = Served::with_formats(till, parse, |total| (total as f64 - 9.0).sqrt());
-    let server = plain(scratch.path()).service("till", till).start().expect("started");
+    let server = plain(&scratch).service("till", till).started();
     wait_for(server.address(), "live");
     let sale = || post(server.address(), "call", json!({ "amount": 5 }));
     assert!(sale().expect(500).text().contains("is NaN"));
-    assert_eq!(sale().expect(200).json()["reply"], 1.0);
+    assert_eq!(sale().ok_json()["reply"], 1.0);
 }
 
 #[test]
 fn a_query_is_chosen_by_its_name_or_else_by_its_type() {
     let scratch = new_directory();
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     let address = server.address();
     sell(address, 6);
     let queries = [("query/double", ""), ("query/double?after=0", ""), ("query", "3"), ("query", "[3]")];
-    let replies = queries.map(|(route, body)| post(address, route, body).expect(200).json()["reply"].take());
+    let replies = queries.map(|(route, body)| post(address, route, body).ok_json()["reply"].take());
     assert_eq!(replies, [12, 12, 2, 18]);
     assert_eq!(code(post(address, "query/double", 1)), (400, "invalid_input".into()));
     for route in ["query/triple", "query/%C3%A9"] {
@@ -229,7 +229,7 @@ fn a_query_is_chosen_by_its_name_or_else_by_its_type() {
         let till = Served::new(Till { sum: Sum(0, Arc::default()) }.service());
         let till =
             ["a", name].into_iter().fold(till, |till, it| till.named_query(it, |it: &Sum, (): ()| it.0));
-        let error = plain(scratch.path()).service("till", till).start().expect_err("refused").to_string();
+        let error = plain(&scratch).service("till", till).start().expect_err("refused").to_string();
         assert!(error.contains(words), "{error}");
     }
 }
@@ -237,7 +237,7 @@ fn a_query_is_chosen_by_its_name_or_else_by_its_type() {
 #[test]
 fn a_body_that_is_not_an_input_is_refused_and_never_reaches_the_log() {
     let (scratch, build) = (new_directory(), Arc::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     let (address, route) = (server.address(), format!("POST {TILL}/call"));
     let deep = "[".repeat(10_000);
     let bodies: [&[u8]; 11] = [
@@ -279,7 +279,7 @@ fn each_route_needs_its_role() {
     let tokens =
         [Role::Read, Role::Write, Role::Admin].map(|role| Token::generate("test", role).expect("random"));
     let with_tokens = tokens.iter().map(|(_, token)| token.clone());
-    let server = with_tokens.fold(builder(scratch.path(), &Arc::default(), 1), Builder::token).start();
+    let server = with_tokens.fold(builder(&scratch, &Arc::default(), 1), Builder::token).start();
     let server = server.expect("started");
     let routes = [("query", "1"), ("call", "{\"amount\": 1}"), ("service/snapshot", "")];
     for (needed, (route, body)) in routes.into_iter().enumerate() {
@@ -322,7 +322,7 @@ fn only_the_service_writes_to_its_pipelines_even_on_a_server_without_it() {
         address.curl("/api/v1/disruptor", r#"{"name": "other", "service": "other"}"#).expect(422);
     };
     let feeder = json!({"name": "feeder", "stages": {"copy": {"route": {"to": "till"}}}}).to_string();
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     sell(server.address(), 5);
     check_writes(server.address());
     server.curl("/api/v1/disruptor", &feeder).expect(422);
@@ -331,7 +331,7 @@ fn only_the_service_writes_to_its_pipelines_even_on_a_server_without_it() {
     }
     server.stop(Duration::from_secs(60)).expect("stopped");
 
-    let server = plain(scratch.path()).start().expect("started");
+    let server = plain(&scratch).started();
     let address = server.address();
     address.send(&format!("PUT {TILL}"), br#"{"name": "till", "size": 64}"#).expect(200);
     check_writes(address);
@@ -347,14 +347,14 @@ fn only_the_service_writes_to_its_pipelines_even_on_a_server_without_it() {
     address.curl("/api/v1/disruptor", r#"{"name": "till"}"#).expect(201);
     server.stop(Duration::from_secs(60)).expect("stopped");
 
-    let error = builder(scratch.path(), &build, 1).start().expect_err("the name is taken").to_string();
+    let error = builder(&scratch, &build, 1).start().expect_err("the name is taken").to_string();
     assert!(error.contains("isn't part of the service"), "{error}");
 }
 
 #[test]
 fn stages_and_readers_consume_the_outputs_and_the_log_shows_only_calls() {
     let (scratch, build) = (new_directory(), Arc::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     let address = server.address();
     sell(address, 1);
     post(address, "service/snapshot", "").expect(200);
@@ -380,7 +380,7 @@ fn stages_and_readers_consume_the_outputs_and_the_log_shows_only_calls() {
 #[test]
 fn a_poison_input_raises_an_alert_until_it_is_skipped_or_fixed() {
     let (scratch, build) = (new_directory(), Arc::<Build>::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     let address = server.address();
     sell(address, 5);
     assert_eq!(code(sell_once(address, "bad", POISON, "")), (504, "outcome_unknown".into()));
@@ -409,14 +409,14 @@ fn a_poison_input_raises_an_alert_until_it_is_skipped_or_fixed() {
     sell_once(address, "worse", POISON, "").expect(504);
     drop(server);
     build.is_fixed.store(true, SeqCst);
-    let server = start(scratch.path(), &build);
-    assert_eq!(sell_once(server.address(), "worse", POISON, "").expect(200).json()["reply"], 5 + POISON);
+    let server = start(&scratch, &build);
+    assert_eq!(sell_once(server.address(), "worse", POISON, "").ok_json()["reply"], 5 + POISON);
 }
 
 #[test]
 fn the_server_reports_a_recovery_while_it_runs() {
     let (scratch, build) = (new_directory(), Arc::<Build>::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     sell(server.address(), 1);
     build.blocks.store(true, SeqCst);
     assert_eq!(
@@ -424,11 +424,11 @@ fn the_server_reports_a_recovery_while_it_runs() {
         (504, "outcome_unknown".into())
     );
     build.blocks.store(false, SeqCst);
-    assert_eq!(sell_once(server.address(), "slow", SLOW, "").expect(200).json()["reply"], 1 + SLOW);
+    assert_eq!(sell_once(server.address(), "slow", SLOW, "").ok_json()["reply"], 1 + SLOW);
     drop(server);
 
     build.blocks.store(true, SeqCst);
-    let server = builder(scratch.path(), &build, 1).start().expect("started");
+    let server = builder(&scratch, &build, 1).started();
     let address = server.address();
     until("the replay's range", || status(address)["recovery"]["to"].as_i64() >= Some(2));
     assert_eq!(
@@ -451,14 +451,14 @@ fn the_server_reports_a_recovery_while_it_runs() {
 #[test]
 fn a_divergence_is_critical_until_it_is_accepted_and_an_upgrade_is_logged() {
     let (scratch, build) = (new_directory(), Arc::<Build>::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     let sequence = sell(server.address(), 5)["sequence"].take();
     until("the hashes to be logged", || status(server.address())["committed"].as_i64() > Some(1));
     post(server.address(), "service/upgrade", json!({"version": 2})).expect(409);
     drop(server);
 
     build.surcharge.store(1, SeqCst);
-    let server = builder(scratch.path(), &build, 2).start().expect("started");
+    let server = builder(&scratch, &build, 2).started();
     let address = server.address();
     wait_for(address, "failed");
     let raised = alert(address);
@@ -468,15 +468,15 @@ fn a_divergence_is_critical_until_it_is_accepted_and_an_upgrade_is_logged() {
     );
     post(address, "service/accept-divergence", json!({"sequence": sequence})).expect(200);
     assert_eq!((wait_for(address, "live")["version"].take(), total(address)), (json!(1), json!(6)));
-    assert_eq!(post(address, "service/upgrade", json!({"version": 2})).expect(200).json()["version"], 2);
+    assert_eq!(post(address, "service/upgrade", json!({"version": 2})).ok_json()["version"], 2);
 }
 
 #[test]
 fn monitoring_shows_the_declared_stages_and_the_snapshot() {
     let (scratch, build) = (new_directory(), Arc::<Build>::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     let address = server.address();
-    let topology = address.get(&format!("{TILL}/topology")).expect(200).json();
+    let topology = address.get(&format!("{TILL}/topology")).ok_json();
     let kinds = topology["stages"]
         .as_array()
         .into_iter()
@@ -493,7 +493,7 @@ fn monitoring_shows_the_declared_stages_and_the_snapshot() {
     let lag = |stage: &str| metric(address, &format!("stage_lag{{pipeline=\"till\",stage=\"{stage}\"}}"));
     until("the blocked stage to lag", || lag("sum") >= Some(1.0) && lag("price") == Some(0.0));
     build.blocks.store(false, SeqCst);
-    let snapshot = post(address, "service/snapshot", "").expect(200).json()["snapshot"].take();
+    let snapshot = post(address, "service/snapshot", "").ok_json()["snapshot"].take();
     assert_eq!(
         metric(address, "service_snapshot_sequence{pipeline=\"till\"}"),
         snapshot["sequence"].as_f64()
@@ -505,11 +505,11 @@ fn monitoring_shows_the_declared_stages_and_the_snapshot() {
 #[test]
 fn journal_and_replicate_are_stages_with_their_own_lag_and_latency() {
     let scratch = new_directory();
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     let address = server.address();
     let sequence = sell(address, 5)["sequence"].as_u64();
     let stage = |name: &str| {
-        let stages = address.get(TILL).expect(200).json()["status"]["stages"].take();
+        let stages = address.get(TILL).ok_json()["status"]["stages"].take();
         stages.as_array().into_iter().flatten().find(|it| it["name"] == name).expect("it is listed").clone()
     };
     let of =
@@ -530,8 +530,8 @@ fn journal_and_replicate_are_stages_with_their_own_lag_and_latency() {
 fn a_token_for_a_service_covers_its_outputs_but_not_the_other_way_round() {
     let scratch = new_directory();
     let [service, outputs] = [(); 2].map(|()| Token::generate("test", Role::Write).expect("random"));
-    let server = builder(scratch.path(), &Arc::default(), 1).scoped_token(service.1, ["till"]);
-    let server = server.scoped_token(outputs.1, ["till-*"]).start().expect("started");
+    let server = builder(&scratch, &Arc::default(), 1).scoped_token(service.1, ["till"]);
+    let server = server.scoped_token(outputs.1, ["till-*"]).started();
     for (secret, expected) in [(service.0, [200, 200, 200]), (outputs.0, [403, 403, 200])] {
         let header = format!("Authorization: Bearer {secret}");
         let requests =
@@ -563,12 +563,12 @@ disruptor! {
 fn binary_outputs_are_read_as_their_contract_says() {
     let scratch = new_directory();
     let binary = Binary { book: Sum(0, Arc::default()) }.service().output_schema::<Cents>();
-    let server = plain(scratch.path()).service("till", Served::new(binary)).start().expect("started");
+    let server = plain(&scratch).service("till", Served::new(binary)).started();
     wait_for(server.address(), "live");
     // As bytes, these are the JSON `5`, the text `A`, and no text.
     let amounts = [53, 65, 200];
     amounts.iter().for_each(|cents| drop(post(server.address(), "call", cents).expect(200)));
-    let read = || server.get(&format!("{TILL}-outputs/events?bare=true")).expect(200).lines();
+    let read = || server.get(&format!("{TILL}-outputs/events?bare=true")).ok_lines();
     until("the outputs are readable", || read().len() == 3);
     assert_eq!(read(), amounts);
 }

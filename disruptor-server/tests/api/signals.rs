@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::within;
+use testkit::{remove_file, within, write_file};
 
 const TEST: &str = "signals::sigterm_ends_a_server_that_hangs_in_a_file";
 const DIRECTORY_VARIABLE: &str = "HANGING_SERVER_DIRECTORY";
@@ -23,12 +23,12 @@ fn sigterm_ends_a_server_that_hangs_in_a_file() {
     }
     within("the server gives up", || {
         let scratch = new_directory();
-        let (config, socket) = (scratch.path().join("config.json"), scratch.path().join("notify"));
-        fs::write(&config, "{}").expect("written");
+        let (config, socket) = (scratch.join("config.json"), scratch.join("notify"));
+        write_file(&config, "{}");
         let notifications = UnixDatagram::bind(&socket).expect("bound");
         let server = Command::new(std::env::current_exe().expect("the test program"))
             .args([TEST, "--exact", "--ignored", "--nocapture"])
-            .env(DIRECTORY_VARIABLE, scratch.path())
+            .env(DIRECTORY_VARIABLE, &scratch)
             .env("NOTIFY_SOCKET", &socket)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -37,7 +37,7 @@ fn sigterm_ends_a_server_that_hangs_in_a_file() {
         notifications.recv(&mut [0; 64]).expect("it is ready");
 
         // Like a hung disk, a pipe neither answers a read nor fails.
-        fs::remove_file(&config).expect("removed");
+        remove_file(&config);
         assert!(Command::new("mkfifo").arg(&config).status().expect("mkfifo runs").success());
         kill_process(Pid::from_child(&server), Signal::HUP).expect("it runs");
         let _silent = fs::File::options().write(true).open(&config).expect("the server has opened it");

@@ -14,7 +14,7 @@ fn post(server: SocketAddr, query: &str, headers: &[&str], body: &str) -> Respon
 }
 
 fn sequences(server: SocketAddr, query: &str) -> Value {
-    let lines = server.get(&format!("{EVENTS}?{query}")).expect(200).lines();
+    let lines = server.get(&format!("{EVENTS}?{query}")).ok_lines();
     lines.iter().map(|event| event["sequence"].clone()).collect()
 }
 
@@ -88,18 +88,15 @@ fn a_conditional_append_stores_all_its_events_or_none_and_is_safe_to_retry() {
     let lines = ["Content-Type: application/x-ndjson", "Idempotency-Key: open"];
     assert_conflict(post(server.address(), "key=a&expect=0", &[], "1"), -1);
     post(server.address(), "key=a&expect=none", &lines, "1\n{]\n").expect(400);
-    assert_eq!(
-        post(server.address(), "key=a&expect=none", &lines, "1\n2\n").expect(200).json()["sequence"],
-        1
-    );
+    assert_eq!(post(server.address(), "key=a&expect=none", &lines, "1\n2\n").ok_json()["sequence"], 1);
     post(server.address(), "key=b", &[], "3").expect(200);
     post(server.address(), "key=a&expect=1", &[], "[4, 5]").expect(200);
     for is_restarted in [false, true] {
         if is_restarted {
             drop(server);
-            server = start(scratch.path());
+            server = start(&scratch);
         }
-        let retry = post(server.address(), "key=a&expect=none", &lines, "1\n2\n").expect(200).json();
+        let retry = post(server.address(), "key=a&expect=none", &lines, "1\n2\n").ok_json();
         assert_eq!(retry, json!({"sequence": 1, "events": 2, "duplicate": true}));
         for expect in ["none", "none-retained", "1", "2", "99"] {
             assert_conflict(post(server.address(), &format!("key=a&expect={expect}"), &[], "[6, 7]"), 4);
@@ -163,17 +160,17 @@ fn exactly_one_of_several_racing_appends_succeeds() {
 fn a_tag_does_not_match_another_event_with_the_same_sequence() {
     let scratch = new_directory();
     let tag_of = |address: SocketAddr| address.get(EVENTS).header("etag").expect("a tag").to_owned();
-    let server = start(scratch.path());
+    let server = start(&scratch);
     post(server.address(), "key=a", &[], "1").expect(200);
     let kept = tag_of(server.address());
     let appended = post(server.address(), "key=a", &[&format!("If-Match: {kept}")], "2").expect(200);
     let lost = tag_of(server.address());
     assert!(appended.header("etag") == Some(&lost) && lost.starts_with("\"1@"), "{lost}");
     server.stop(testkit::LONG).expect("stopped");
-    let plan = Truncation::plan(&scratch.path().join("orders/stream/journal"), Some(1));
+    let plan = Truncation::plan(&scratch.join("orders/stream/journal"), Some(1));
     plan.and_then(Truncation::apply).expect("truncated");
 
-    let server = start(scratch.path());
+    let server = start(&scratch);
     let address = server.address();
     post(address, &format!("key=a&expect={}", kept.replace('"', "%22")), &[], "3").expect(200);
     let read = |header: String| address.call(&format!("GET {EVENTS}"), &[&header], b"").status;
@@ -192,7 +189,7 @@ fn a_tag_that_retention_has_made_unverifiable_is_refused() {
     let tag = server.curl(events, "1").expect(200).header("etag").expect("a tag").to_owned();
     testkit::until("retention to remove it", || server.get(events).text().trim().is_empty());
     server.stop(testkit::LONG).expect("stopped");
-    let server = start(scratch.path());
+    let server = start(&scratch);
     let publish = |tag: &str| server.call(&format!("POST {events}"), &[&format!("If-Match: {tag}")], b"2");
     publish(&tag).expect(412);
     publish(server.get(events).header("etag").expect("a tag")).expect(200);

@@ -28,7 +28,7 @@ fn post(server: SocketAddr, headers: &[&str], body: &[u8]) -> Response {
 }
 
 fn stored(server: SocketAddr) -> Vec<Value> {
-    server.get(&format!("{EVENTS}?bare=true")).expect(200).lines()
+    server.get(&format!("{EVENTS}?bare=true")).ok_lines()
 }
 
 #[test]
@@ -146,10 +146,10 @@ fn a_binary_cloud_event_keeps_its_attributes_through_routes_and_groups() {
     let publish = |more: &[&str], body: &[u8]| {
         address.call(&format!("POST {EVENTS}?correlation=c"), &[&CLOUD_EVENT[..], more].concat(), body)
     };
-    assert_eq!(publish(&more, b"[1,\n2]").expect(200).json(), json!({"sequence": 0, "events": 1}));
+    assert_eq!(publish(&more, b"[1,\n2]").ok_json(), json!({"sequence": 0, "events": 1}));
     until("the routed event", || !address.get("/api/v1/disruptor/copy/events").body.is_empty());
     address.send("PUT /api/v1/disruptor/copy/groups/g", b"{}").expect(201);
-    let pulled = address.curl("/api/v1/disruptor/copy/groups/g/pull?wait=30", "").expect(200).json();
+    let pulled = address.curl("/api/v1/disruptor/copy/groups/g/pull?wait=30", "").ok_json();
     for event in [&address.get(EVENTS).json(), &pulled["events"][0]] {
         let attributes = json!({
             "specversion": "1.0", "id": "7", "source": "/shop", "type": "order.paid",
@@ -160,8 +160,8 @@ fn a_binary_cloud_event_keeps_its_attributes_through_routes_and_groups() {
     }
 
     let retry = [&more[..], &["ce-traceparent: other"]].concat();
-    assert_eq!(publish(&retry, b"[1,\n2]").expect(200).json()["duplicate"], true);
-    assert_eq!(publish(&more, b"3").expect(200).json(), json!({"sequence": 1, "events": 1}));
+    assert_eq!(publish(&retry, b"[1,\n2]").ok_json()["duplicate"], true);
+    assert_eq!(publish(&more, b"3").ok_json(), json!({"sequence": 1, "events": 1}));
     publish(&["ce-partitionkey: p", "ce-subject: s"], b"").expect(200);
     assert_eq!(address.get(&format!("{EVENTS}?key=p")).json()["data"], "");
     for (header, body) in

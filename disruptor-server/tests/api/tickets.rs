@@ -6,21 +6,21 @@ use std::path::Path;
 
 use disruptor_server::{Role, Server, Token};
 use serde_json::{Value, json};
-use testkit::{LONG, until};
+use testkit::{LONG, until, write_file};
 
-use crate::client::{EVENTS, Json, Requests, begin, local, new_directory};
+use crate::client::{EVENTS, Json, Requests, Starting, begin, local, new_directory};
 
 const ORIGIN: &str = "Origin: https://shop.example";
 
 fn configure(scratch: &Path, mut server: Value) {
     server["origins"] = json!(["https://shop.example"]);
     let config = json!({"server": server, "pipelines": [{"name": "orders"}, {"name": "audit"}]});
-    std::fs::write(scratch.join("config.json"), config.to_string()).expect("written");
+    write_file(scratch.join("config.json"), config.to_string());
 }
 
 fn start(scratch: &Path, data: &str) -> Server {
     let builder = local(scratch.join(data));
-    builder.config(scratch.join("config.json")).start().expect("started")
+    builder.config(scratch.join("config.json")).started()
 }
 
 fn token() -> (String, Token) {
@@ -42,8 +42,8 @@ fn status(server: &Server, ticket: &str) -> u16 {
 #[test]
 fn a_ticket_only_reads_the_events_of_its_pipeline() {
     let (scratch, (header, token)) = (new_directory(), token());
-    configure(scratch.path(), json!({"tokens": [token]}));
-    let server = start(scratch.path(), "data");
+    configure(&scratch, json!({"tokens": [token]}));
+    let server = start(&scratch, "data");
     let (address, ticket) = (server.address(), ticket(&server, &header, ""));
     address.publish(&[&header], b"[7, 8]").expect(200);
 
@@ -79,8 +79,8 @@ fn a_ticket_only_reads_the_events_of_its_pipeline() {
 #[test]
 fn an_expired_ticket_opens_no_connection_and_ends_its_stream() {
     let (scratch, (header, token)) = (new_directory(), token());
-    configure(scratch.path(), json!({"tokens": [token]}));
-    let server = start(scratch.path(), "data");
+    configure(&scratch, json!({"tokens": [token]}));
+    let server = start(&scratch, "data");
     let mut opened = None;
     until("a ticket is used before it expires", || {
         let path = format!("{EVENTS}?follow=true&bare=true&ticket={}", ticket(&server, &header, "?ttl=1"));
@@ -99,8 +99,8 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
     narrowed["pipelines"] = json!(["audit"]);
     for (tokens, expected) in [(json!([other]), 401), (json!([narrowed]), 403)] {
         let scratch = new_directory();
-        configure(scratch.path(), json!({"tokens": [shop]}));
-        let server = start(scratch.path(), "data");
+        configure(&scratch, json!({"tokens": [shop]}));
+        let server = start(&scratch, "data");
         let (address, ticket) = (server.address(), ticket(&server, &header, ""));
         let connect = || {
             let stream = TcpStream::connect(address).expect("connected");
@@ -130,7 +130,7 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
             || address.call(&format!("GET {group}"), &[&header], b"").json()["waiting_workers"] == 1;
         until("the worker waits", waiting);
 
-        configure(scratch.path(), json!({"tokens": tokens}));
+        configure(&scratch, json!({"tokens": tokens}));
         server.reload().expect("reloaded");
         assert_eq!(status(&server, &ticket), expected);
         until("the WebSocket ends", || socket.read().is_err());
@@ -144,18 +144,18 @@ fn removing_or_narrowing_a_token_ends_its_tickets_and_its_streams() {
 #[test]
 fn a_ticket_survives_a_restart_and_works_on_servers_with_the_same_secret() {
     let (scratch, (header, token)) = (new_directory(), token());
-    configure(scratch.path(), json!({"tokens": [token]}));
-    let own = ticket(&start(scratch.path(), "a"), &header, "");
-    assert_eq!(status(&start(scratch.path(), "a"), &own), 200);
-    assert_eq!(status(&start(scratch.path(), "b"), &own), 401, "the hash of the token isn't enough to sign");
+    configure(&scratch, json!({"tokens": [token]}));
+    let own = ticket(&start(&scratch, "a"), &header, "");
+    assert_eq!(status(&start(&scratch, "a"), &own), 200);
+    assert_eq!(status(&start(&scratch, "b"), &own), 401, "the hash of the token isn't enough to sign");
 
-    configure(scratch.path(), json!({"tokens": [token], "ticket_secret": "sixteen bytes or more"}));
-    let shared = ticket(&start(scratch.path(), "a"), &header, "");
-    assert_eq!(status(&start(scratch.path(), "b"), &shared), 200);
-    let shown = disruptor_server::config_settings(scratch.path().join("config.json")).expect("valid");
+    configure(&scratch, json!({"tokens": [token], "ticket_secret": "sixteen bytes or more"}));
+    let shared = ticket(&start(&scratch, "a"), &header, "");
+    assert_eq!(status(&start(&scratch, "b"), &shared), 200);
+    let shown = disruptor_server::config_settings(scratch.join("config.json")).expect("valid");
     assert!(!format!("{shown:?}").contains("sixteen"));
 
-    configure(scratch.path(), json!({}));
-    let open = start(scratch.path(), "a");
+    configure(&scratch, json!({}));
+    let open = start(&scratch, "a");
     assert_eq!(status(&open, &ticket(&open, ORIGIN, "")), 200);
 }

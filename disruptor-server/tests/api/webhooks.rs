@@ -7,7 +7,7 @@ use disruptor_server::Server;
 use serde_json::json;
 use testkit::until;
 
-use crate::client::{EVENTS, Json, Requests, configured_in, new_directory};
+use crate::client::{EVENTS, Json, Requests, Starting, configured_in, new_directory};
 use crate::idle::has_thread;
 use crate::target::Target;
 
@@ -18,14 +18,14 @@ fn start(scratch: &Path, target: &Target, concurrency: u32) -> Server {
         "allow": {"targets": [target.address]},
         "pipelines": [{"name": "orders", "size": 64, "stages": {"idle_webhook": {"http": stage}}}],
     });
-    configured_in(scratch, "config.json", config.to_string()).start().expect("started")
+    configured_in(scratch, "config.json", config.to_string()).started()
 }
 
 #[test]
 fn a_concurrent_webhook_stays_within_the_budget_and_frees_everything_when_idle() {
     let (scratch, (release, released)) = (new_directory(), channel::<()>());
     let target = Target::start(move |_| released.recv().map_or("200 OK", |()| "").to_owned());
-    let server = start(scratch.path(), &target, 64);
+    let server = start(&scratch, &target, 64);
     let used = || server.get("/api/v1/overview").json()["memory"]["used"]["stages"].as_u64();
     let event = json!("a".repeat(256 << 10)).to_string();
     for _ in 0..32 {
@@ -49,7 +49,7 @@ fn a_concurrent_webhook_stays_within_the_budget_and_frees_everything_when_idle()
 #[test]
 fn a_cloud_event_is_sent_with_the_attributes_that_it_was_published_with() {
     let (scratch, target) = (new_directory(), Target::start(|_| "200 OK".to_owned()));
-    let server = start(scratch.path(), &target, 1);
+    let server = start(&scratch, &target, 1);
     let headers = [
         "ce-specversion: 1.0",
         "ce-id: a-1",
@@ -70,7 +70,7 @@ fn a_cloud_event_is_sent_with_the_attributes_that_it_was_published_with() {
 #[test]
 fn a_webhook_gets_the_content_type_that_fits_the_data() {
     let (scratch, target) = (new_directory(), Target::start(|_| "200 OK".to_owned()));
-    let server = start(scratch.path(), &target, 1);
+    let server = start(&scratch, &target, 1);
     let sent = |headers: &[&str], body: &str| {
         server.call(&format!("POST {EVENTS}?until=idle_webhook"), headers, body.as_bytes()).expect(200);
         let request = target.next();

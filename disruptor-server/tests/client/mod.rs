@@ -2,13 +2,17 @@
 
 #![allow(dead_code, reason = "each test uses a part")]
 
+#[path = "../../../disruptor-journal/tests/common/scratch.rs"]
+mod scratch;
+
 use std::net::SocketAddr;
 use std::path::Path;
 
 use disruptor_server::{Builder, Server};
+pub(crate) use scratch::{Scratch, new_directory};
 use serde_json::Value;
-use tempfile::TempDir;
 pub(crate) use testkit::http::*;
+use testkit::write_file;
 
 /// Parses a response. The kit can't do that, because it has no dependencies.
 pub(crate) trait Json {
@@ -16,6 +20,12 @@ pub(crate) trait Json {
 
     /// Returns the body's lines as JSON.
     fn lines(&self) -> Vec<Value>;
+
+    /// Like [`json`](Self::json), for a response whose status must be 200.
+    fn ok_json(self) -> Value;
+
+    /// Like [`lines`](Self::lines), for a response whose status must be 200.
+    fn ok_lines(self) -> Vec<Value>;
 }
 
 impl Json for Response {
@@ -25,6 +35,16 @@ impl Json for Response {
 
     fn lines(&self) -> Vec<Value> {
         self.text().lines().map(|line| serde_json::from_str(line).expect(line)).collect()
+    }
+
+    #[track_caller]
+    fn ok_json(self) -> Value {
+        self.expect(200).json()
+    }
+
+    #[track_caller]
+    fn ok_lines(self) -> Vec<Value> {
+        self.expect(200).lines()
     }
 }
 
@@ -46,26 +66,34 @@ pub(crate) const EVENTS: &str = "/api/v1/disruptor/orders/events";
 
 /// Starts a server with a pipeline `orders`.
 pub(crate) fn start(directory: &Path) -> Server {
-    let server = local(directory).start().expect("started");
+    let server = local(directory).started();
     let created = curl(server.address(), "/api/v1/disruptor", r#"{"name": "orders"}"#);
     assert!(matches!(created.status, 200 | 201), "{created:?}");
     server
 }
 
 /// Starts a server with a pipeline `orders` in a new directory.
-pub(crate) fn start_fresh() -> (TempDir, Server) {
+pub(crate) fn start_fresh() -> (Scratch, Server) {
     let scratch = new_directory();
-    let server = start(scratch.path());
+    let server = start(&scratch);
     (scratch, server)
-}
-
-pub(crate) fn new_directory() -> TempDir {
-    tempfile::tempdir().expect("a directory")
 }
 
 /// Returns the builder of a server on a free local port.
 pub(crate) fn local(data: impl AsRef<Path>) -> Builder {
     Server::builder().bind("127.0.0.1:0").data(data.as_ref())
+}
+
+pub(crate) trait Starting {
+    /// Starts the server, or fails the test.
+    fn started(self) -> Server;
+}
+
+impl Starting for Builder {
+    #[track_caller]
+    fn started(self) -> Server {
+        self.start().expect("started")
+    }
 }
 
 /// Sends requests to a server.
@@ -114,6 +142,6 @@ impl Requests for SocketAddr {
 
 /// Writes the configuration `file` in `directory`, and returns the builder of a server that uses it.
 pub(crate) fn configured_in(directory: &Path, file: &str, text: impl AsRef<[u8]>) -> Builder {
-    std::fs::write(directory.join(file), text).expect("written");
+    write_file(directory.join(file), text);
     local(directory.join("data")).config(directory.join(file))
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use disruptor_journal::tools::{Patch, Salvage};
 use serde_json::{Value, json};
-use testkit::{until, within};
+use testkit::{read_file, until, within, write_file};
 
 use super::rig::Trio;
 use crate::client::Json;
@@ -16,10 +16,10 @@ pub(super) fn scrub_often(config: &mut Value) {
 }
 
 pub(super) fn flip_bit_in(segment: &Path, text: &str) {
-    let mut bytes = fs::read(segment).expect("readable");
+    let mut bytes = read_file(segment);
     let offset = bytes.windows(text.len()).position(|it| it == text.as_bytes()).expect("it has the text");
     bytes[offset] ^= 1;
-    fs::write(segment, bytes).expect("written");
+    write_file(segment, bytes);
 }
 
 /// Changes an event, and gives its frame a valid checksum.
@@ -89,7 +89,7 @@ fn a_replica_gets_its_damaged_dead_letters_again_and_counts_the_repair() {
             pair.get(B, "/metrics").text().contains("disruptor_scrub_repairs_total{pipeline=\"orders\"} 1")
         );
         pair.promote(B, "orders");
-        assert_eq!(pair.get(B, &format!("{ORDERS}/dead")).expect(200).lines().len(), 3);
+        assert_eq!(pair.get(B, &format!("{ORDERS}/dead")).ok_lines().len(), 3);
         assert!(!pair.has_alert(B, "damaged"));
     });
 }

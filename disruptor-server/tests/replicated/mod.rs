@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use disruptor_service::{Options, Retention};
 use rig::{BONUS, OUTPUTS, POISON, SERVICE, Sum, TIMER, Total, Trio};
 use serde_json::json;
-use testkit::{until, within};
+use testkit::{Locked, until, within};
 
-use crate::client::Json;
+use crate::client::{Json, new_directory};
 
 #[test]
 fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
@@ -58,7 +58,7 @@ fn a_standby_takes_over_without_a_replay_and_continues_everything_once() {
         let events = read(0, "?from=0&limit=3", &["Accept: text/event-stream"]).expect(200);
         let id =
             events.text().lines().filter_map(|line| line.strip_prefix("id: ")).next_back().expect("an id");
-        let rest = read(2, "", &[&format!("Last-Event-ID: {id}")]).expect(200).lines();
+        let rest = read(2, "", &[&format!("Last-Event-ID: {id}")]).ok_lines();
         assert_eq!(rest.iter().map(|event| &event["sequence"]).collect::<Vec<_>>(), [3]);
     });
 }
@@ -112,7 +112,7 @@ fn an_emptied_server_starts_from_a_snapshot_and_has_all_outputs() {
         trio.stop(2);
         // A Raft node writes its stamp until its last thread has ended, and holds this lock for as long.
         if let Ok(directory) = fs::File::open(trio.data(2).join("cluster.raft")) {
-            directory.lock().expect("locked");
+            directory.locked();
         }
         fs::remove_dir_all(trio.data(2)).expect("removed");
         let last = trio.add(0, 4);
@@ -469,7 +469,7 @@ fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
         trio.start(2);
         let mut sources = json!({});
         until("the server reads the list", || {
-            sources = trio.get(2, "/api/v1/backup").expect(200).json();
+            sources = trio.get(2, "/api/v1/backup").ok_json();
             sources.get("warnings").is_none()
         });
         let all =
@@ -478,7 +478,7 @@ fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
 
         (0..2).for_each(|node| trio.stop(node));
         until("the server warns", || {
-            let sources = trio.get(2, "/api/v1/backup").expect(200).json();
+            let sources = trio.get(2, "/api/v1/backup").ok_json();
             assert_eq!(sources["pipelines"], all);
             sources["warnings"].to_string().contains("may have further pipelines")
         });
@@ -488,7 +488,7 @@ fn a_new_server_lists_the_clusters_pipelines_for_a_backup_or_warns() {
 #[test]
 fn a_backup_through_a_server_that_has_lost_its_data_and_its_peers_removes_no_copy() {
     within("a backup through a server that has lost its data and its peers removes no copy", || {
-        let (mut trio, backups) = (Trio::started(), tempfile::tempdir().expect("a directory"));
+        let (mut trio, backups) = (Trio::started(), new_directory());
         let orders = r#"{"name": "orders", "consistency": "quorum"}"#;
         until("the pipeline is created", || trio.post(0, "/api/v1/disruptor", orders).status < 300);
         let back_up = |trio: &Trio| {
@@ -500,7 +500,7 @@ fn a_backup_through_a_server_that_has_lost_its_data_and_its_peers_removes_no_cop
         for node in 0..3 {
             trio.stop(node);
             // A Raft node holds this lock until its last thread has ended.
-            fs::File::open(trio.data(node).join("cluster.raft")).expect("opened").lock().expect("locked");
+            fs::File::open(trio.data(node).join("cluster.raft")).expect("opened").locked();
         }
         fs::remove_dir_all(trio.data(2)).expect("removed");
         trio.start(2);

@@ -10,9 +10,9 @@ use disruptor_server::pipeline::{Event, Verdict};
 use disruptor_server::{Served, Server};
 use disruptor_service::{BoxError, Context, State, disruptor};
 use serde_json::{Value, json};
-use testkit::{Patience, until};
+use testkit::{Locked, Patience, until, write_file};
 
-use crate::client::{Json, Response, local, new_directory};
+use crate::client::{Json, Response, Scratch, Starting, local, new_directory};
 use crate::free_port;
 
 pub(super) const NODES: [&str; 3] = ["a", "b", "c"];
@@ -87,7 +87,7 @@ pub(super) struct Trio {
     delivered: Seen,
     /// The retention of the service's log.
     retention: Option<&'static str>,
-    scratch: tempfile::TempDir,
+    scratch: Scratch,
 }
 
 impl Drop for Trio {
@@ -153,29 +153,28 @@ impl Trio {
         pipelines.extend(self.retention.map(|retention| json!({"name": "sum", "retention": retention})));
         let config = json!({"server": server, "pipelines": pipelines});
         let path = self.data(node).with_extension("json");
-        std::fs::write(&path, config.to_string()).expect("written");
+        write_file(&path, config.to_string());
         let (error, effects) = (Arc::clone(&self.errors[node]), Arc::clone(&self.effects));
         let sum = Sum {
             parse: move |raw: &String, amount: &mut i64| {
                 *amount = raw.trim().parse::<i64>().expect(raw) + error.load(Ordering::Relaxed);
             },
             add: Total(0),
-            notify: move |total: &i64| effects.lock().expect("no panic").push((node, *total)),
+            notify: move |total: &i64| effects.locked().push((node, *total)),
         };
         let delivered = Arc::clone(&self.delivered);
         let deliver = move || {
             let delivered = Arc::clone(&delivered);
             move |output: &Event<'_>| {
                 let total = str::from_utf8(output.payload())?.parse()?;
-                delivered.lock().expect("no panic").push((node, total));
+                delivered.locked().push((node, total));
                 Ok(Verdict::Pass)
             }
         };
         let served = Served::new(sum.service()).query(|total: &Total, (): ()| total.0);
         let served = served.named_query("total", |total: &Total, (): ()| total.0);
         let builder = local(self.data(node)).config(path);
-        self.servers[node] =
-            Some(builder.stage("deliver", deliver).service("sum", served).start().expect("started"));
+        self.servers[node] = Some(builder.stage("deliver", deliver).service("sum", served).started());
     }
 
     pub(super) fn stop(&mut self, node: usize) {
@@ -195,11 +194,11 @@ impl Trio {
     }
 
     pub(super) fn effects(&self) -> Vec<(usize, i64)> {
-        self.effects.lock().expect("no panic").clone()
+        self.effects.locked().clone()
     }
 
     pub(super) fn delivered(&self) -> Vec<(usize, i64)> {
-        self.delivered.lock().expect("no panic").clone()
+        self.delivered.locked().clone()
     }
 
     pub(super) fn address(&self, node: usize) -> std::net::SocketAddr {
@@ -224,7 +223,7 @@ impl Trio {
         loop {
             match self.request(node, &format!("POST {path}"), headers, body) {
                 answer if matches!(answer.status, 502..=504) => patience.check(answer.text()),
-                answer => return answer.expect(200).json(),
+                answer => return answer.ok_json(),
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -284,7 +283,7 @@ impl Trio {
     /// Waits until a server has the outputs below `next`. Returns the sequence and the total of each output.
     pub(super) fn outputs(&self, node: usize, next: i64) -> Vec<(i64, i64)> {
         let first = self.wait(node, OUTPUTS, |it| it["next"].as_i64() >= Some(next))["first"].take();
-        let events = self.get(node, &format!("{OUTPUTS}/events?from={first}")).expect(200).lines();
+        let events = self.get(node, &format!("{OUTPUTS}/events?from={first}")).ok_lines();
         let read = |it: &Value| {
             Some((it["sequence"].as_i64()?, it["data"].to_string().trim_matches('"').parse().ok()?))
         };

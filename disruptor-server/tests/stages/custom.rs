@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use disruptor_engine::{BoxError, Event, Outcome};
 use disruptor_server::pipeline::{Pipeline, Stage, StageKinds, Verdict, replayed};
-use testkit::{LONG, Process, within};
+use testkit::{LONG, Process, remove_file, within};
 
 use crate::{await_error, create, definition, new_directory, process, reopen, settle, stop};
 
@@ -65,12 +65,12 @@ fn state_survives_errors_panics_and_restarts() {
     within("state survives errors, panics and restarts", || {
         let scratch = new_directory();
         let kinds = kinds();
-        let pipeline = create(scratch.path(), ALL, &kinds);
+        let pipeline = create(&scratch, ALL, &kinds);
         process(&pipeline, [1, 7, 13, 2]);
         assert_eq!(sums(&pipeline, ["saved", "replayed", "closure"]), ["10", "10", "4"]);
         stop(&pipeline);
         drop(pipeline);
-        let pipeline = reopen(scratch.path(), &kinds);
+        let pipeline = reopen(&scratch, &kinds);
         assert_eq!(sums(&pipeline, ["saved", "replayed", "closure"]), ["10", "10", "5"]);
         for stage in pipeline.report().stages.iter().filter(|stage| stage.name != "closure") {
             assert_eq!((stage.position, stage.counts.rejected, stage.counts.dead), (6, 5, 1), "{stage:?}");
@@ -100,11 +100,11 @@ fn state_survives_a_kill() {
     within("state survives a kill", || {
         let scratch = new_directory();
         let mut command = Command::new(std::env::current_exe().expect("this program"));
-        command.args(["--exact", "custom::state_survives_a_kill", "--nocapture"]).env(CHILD, scratch.path());
+        command.args(["--exact", "custom::state_survives_a_kill", "--nocapture"]).env(CHILD, &scratch);
         let mut child = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         while child.line() != "handled" {}
         child.kill();
-        let pipeline = reopen(scratch.path(), &kinds());
+        let pipeline = reopen(&scratch, &kinds());
         assert_eq!(sums(&pipeline, ["saved", "replayed"]), ["10", "10"]);
     });
 }
@@ -114,14 +114,14 @@ fn a_snapshot_of_another_kind_halts_the_stage_until_it_is_moved_away() {
     within("a snapshot of another kind halts the stage", || {
         let scratch = new_directory();
         let text = |kind| format!("name: orders\nstages: {{risk: {{custom: {kind}}}}}");
-        let pipeline = create(scratch.path(), &text("saved"), &kinds());
+        let pipeline = create(&scratch, &text("saved"), &kinds());
         process(&pipeline, [1, 2]);
         pipeline.stop(LONG);
         drop(pipeline);
-        let pipeline = create(scratch.path(), &text("replayed"), &kinds());
-        let snapshot = scratch.path().join("stream/consumers/risk/snapshot");
+        let pipeline = create(&scratch, &text("replayed"), &kinds());
+        let snapshot = scratch.join("stream/consumers/risk/snapshot");
         await_error(&pipeline, &format!("move {} away", snapshot.display()));
-        std::fs::remove_file(snapshot).expect("removed");
+        remove_file(snapshot);
         assert_eq!(sums(&pipeline, ["risk"]), ["3"]);
     });
 }
@@ -130,17 +130,16 @@ fn a_snapshot_of_another_kind_halts_the_stage_until_it_is_moved_away() {
 fn a_removed_stage_loses_its_position_only_if_the_change_succeeds() {
     within("a removed stage loses its position only if the change succeeds", || {
         let scratch = new_directory();
-        let pipeline = create(scratch.path(), ALL, &kinds());
+        let pipeline = create(&scratch, ALL, &kinds());
         process(&pipeline, [1]);
         pipeline.stop(LONG);
         drop(pipeline);
-        let (text, obstacle) =
-            ("name: orders\nflow: < closure >", scratch.path().join("pipeline.unfinished"));
+        let (text, obstacle) = ("name: orders\nflow: < closure >", scratch.join("pipeline.unfinished"));
         std::fs::create_dir(&obstacle).expect("created");
-        Pipeline::new(scratch.path(), definition(text), &kinds()).expect_err("it can't be stored");
-        assert!(scratch.path().join("stream/consumers/saved/snapshot").exists());
+        Pipeline::new(&scratch, definition(text), &kinds()).expect_err("it can't be stored");
+        assert!(scratch.join("stream/consumers/saved/snapshot").exists());
         std::fs::remove_dir(obstacle).expect("removed");
-        let consumers = create(scratch.path(), text, &kinds()).stream().consumers();
+        let consumers = create(&scratch, text, &kinds()).stream().consumers();
         assert_eq!(consumers.iter().map(|it| &*it.name).collect::<Vec<_>>(), ["closure"]);
     });
 }
@@ -149,12 +148,12 @@ fn a_removed_stage_loses_its_position_only_if_the_change_succeeds() {
 fn a_backlog_that_a_changed_map_cannot_handle_becomes_dead_letters() {
     within("a backlog that a changed map cannot handle becomes dead letters", || {
         let scratch = new_directory();
-        let pipeline = create(scratch.path(), "name: orders\nstages: {shape: {map: .}}", &kinds());
+        let pipeline = create(&scratch, "name: orders\nstages: {shape: {map: .}}", &kinds());
         process(&pipeline, ["5", r#"{"n": 1}"#]);
         pipeline.stop(LONG);
         drop(pipeline);
         let text = "name: orders\nflow: < shape -> saved >\nstages: {shape: {map: .n}}";
-        let pipeline = create(scratch.path(), text, &kinds());
+        let pipeline = create(&scratch, text, &kinds());
         settle(&pipeline);
         let stage = pipeline.report().stages.remove(1);
         assert_eq!((stage.counts.dead, stage.counts.rejected), (1, 1));

@@ -32,12 +32,12 @@ fn program_scores_refuses_and_survives_what_ends_it() {
         within("a program scores, refuses, and survives what ends it", move || {
             let scratch = new_directory();
             let kinds = kinds(SCORE);
-            let scores = create(&scratch.path().join("scores"), "{\"name\": \"scores\"}", &kinds);
+            let scores = create(&scratch.join("scores"), "{\"name\": \"scores\"}", &kinds);
             let text = format!(
                 "name: orders\nflow: < score -> save >\nstages:\n  score: {{exec: {{program: score, \
                  to: scores, batch: {batch}, attempts: 2}}}}\n  save: {{file: {{}}}}\n"
             );
-            let orders = create(&scratch.path().join("orders"), &text, &kinds);
+            let orders = create(&scratch.join("orders"), &text, &kinds);
             let mut publisher = orders.stream().publisher();
             let names = ["a", "large", "b", "broken", "plain", "poison", "c"];
             let receipts =
@@ -71,10 +71,10 @@ fn a_response_keeps_the_correlation_and_sigterm_is_excused_only_once() {
     within("a program answers with JSON", || {
         let scratch = new_directory();
         let kinds = kinds("while read -r line; do case $line in *fatal*) kill $$;; esac; echo true; done");
-        let scores = create(&scratch.path().join("scores"), "{\"name\": \"scores\"}", &kinds);
+        let scores = create(&scratch.join("scores"), "{\"name\": \"scores\"}", &kinds);
         let text =
             "name: orders\nstages: {score: {exec: {program: score, to: scores, attempts: 1, batch: 1}}}";
-        let orders = create(&scratch.path().join("orders"), text, &kinds);
+        let orders = create(&scratch.join("orders"), text, &kinds);
         let mut attributes = Attributes::default();
         attributes.add(Attributes::CONTENT_TYPE, "image/png").expect("valid");
         for data in ["fatal", "fine"] {
@@ -94,13 +94,13 @@ fn program_that_cannot_work_loses_no_event() {
     within("a program that cannot work loses no event", || {
         let scratch = new_directory();
         let text = "name: orders\nstages: {score: {exec: {program: score}}}";
-        let broken = create(scratch.path(), text, &kinds("echo 'no module scores' >&2; exit 1"));
+        let broken = create(&scratch, text, &kinds("echo 'no module scores' >&2; exit 1"));
         publish(&broken, ["1"]);
         let error = await_error(&broken, "");
         assert!(error.contains("exit status: 1: no module scores"), "{error}");
         stop(&broken);
         drop(broken);
-        let repaired = reopen(scratch.path(), &kinds("exec cat"));
+        let repaired = reopen(&scratch, &kinds("exec cat"));
         settle(&repaired);
         let status = first_stage(&repaired);
         assert_eq!((status.handled, status.failed), (1, 0));
@@ -122,9 +122,9 @@ fn verdicts_may_have_other_fields_unless_the_answer_is_data() {
             ("exec cat", "", (4, 0, 0)),
         ] {
             let (scratch, kinds) = (new_directory(), kinds(script));
-            let _scores = create(&scratch.path().join("scores"), "name: scores", &kinds);
+            let _scores = create(&scratch.join("scores"), "name: scores", &kinds);
             let text = format!("name: orders\nstages: {{score: {{exec: {{program: score{more}}}}}}}");
-            let orders = create(&scratch.path().join("orders"), &text, &kinds);
+            let orders = create(&scratch.join("orders"), &text, &kinds);
             process(&orders, events);
             let status = first_stage(&orders);
             assert_eq!((status.handled, status.withheld, status.failed), counts, "{script}{more}");
@@ -146,7 +146,7 @@ fn stray_lines_do_not_shift_verdicts() {
             );
             let stage = format!("{{program: score, batch: {batch}, attempts: 1}}");
             let text = format!("name: orders\nstages: {{score: {{exec: {stage}}}}}");
-            let orders = create(scratch.path(), &text, &kinds(script));
+            let orders = create(&scratch, &text, &kinds(script));
             process(&orders, ["first", "fraud", "noisy", "honest", "fraud"]);
             assert_eq!(payloads(&orders, Some("score")), ["first", "honest"]);
             let status = first_stage(&orders);

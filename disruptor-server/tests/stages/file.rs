@@ -5,18 +5,18 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
-use tempfile::TempDir;
-use testkit::{LONG, within};
+use testkit::{LONG, read_file, remove_file, within, write_file};
 
 use crate::{
-    await_error, create, data, first_stage, new_directory, permitting, process, publish, reopen, settle, stop,
+    Scratch, await_error, create, data, first_stage, new_directory, permitting, process, publish, reopen,
+    settle, stop,
 };
 
 const FIRST: &str = "00000000000000000000.ndjson";
 
 /// Pipelines that write to the same directory.
 struct Rig {
-    scratch: TempDir,
+    scratch: Scratch,
     out: PathBuf,
     kinds: StageKinds,
 }
@@ -24,7 +24,7 @@ struct Rig {
 impl Rig {
     fn new() -> Self {
         let scratch = new_directory();
-        let out = scratch.path().join("out");
+        let out = scratch.join("out");
         let kinds = permitting(Allowed { directories: vec![out.clone()], ..Allowed::default() });
         Self { scratch, out, kinds }
     }
@@ -37,7 +37,7 @@ impl Rig {
             stages.join(" -> "),
             stages.iter().map(stage).collect::<String>()
         );
-        create(&self.scratch.path().join(name), &text, &self.kinds)
+        create(&self.scratch.join(name), &text, &self.kinds)
     }
 
     /// Reopens a pipeline as if it had crashed before the `save` stage stored any position.
@@ -49,7 +49,7 @@ impl Rig {
 
     fn close(&self, pipeline: Pipeline) -> PathBuf {
         stop(&pipeline);
-        self.scratch.path().join(&pipeline.spec().name)
+        self.scratch.join(&pipeline.spec().name)
     }
 
     fn names(&self) -> Vec<String> {
@@ -78,7 +78,7 @@ fn all(numbers: Range<i64>) -> Vec<i64> {
 #[test]
 fn new_file_begins_when_the_current_one_is_taken_away() {
     let ways: [fn(&Path); 6] = [
-        |file| fs::remove_file(file).expect("removed"),
+        |file| remove_file(file),
         |file| fs::rename(file, file.with_extension("ndjson.1")).expect("renamed"),
         // logrotate's `create`, and its `copytruncate`.
         |file| {
@@ -150,7 +150,7 @@ fn keep_removes_only_files_that_the_stage_has_written() {
         process(&pipeline, 0..1);
         let others = [FIRST, "00000000000000000002.ndjson", "2024.ndjson"];
         for name in others {
-            fs::write(rig.out.join(name), "{\"data\":-1}\n").expect("written");
+            write_file(rig.out.join(name), "{\"data\":-1}\n");
         }
         process(&pipeline, 1..100);
         let pipeline = reopen(&rig.close(pipeline), &rig.kinds);
@@ -171,7 +171,7 @@ fn files_of_an_older_server_are_continued_unless_they_have_other_events() {
         fs::remove_dir_all(directory.join("files")).expect("removed");
         let other = rig.out.join("00000000000000000001.ndjson");
         let line = "{\"sequence\":1,\"time\":\"2020-01-01T00:00:00.000000000Z\",\"data\":-1}\n";
-        fs::write(&other, line).expect("written");
+        write_file(&other, line);
         let pipeline = reopen(&directory, &rig.kinds);
         process(&pipeline, 3..5);
         assert_eq!(numbers(&rig.out.join(FIRST)), all(0..5));
@@ -186,10 +186,10 @@ fn lines_that_a_power_failure_has_lost_are_written_again() {
         let rig = Rig::new();
         let pipeline = rig.create("orders", &["save"], "");
         process(&pipeline, 0..4);
-        let mut bytes = fs::read(rig.out.join(FIRST)).expect("readable");
+        let mut bytes = read_file(rig.out.join(FIRST));
         let end_of_second = bytes.len() / 2 - 1;
         bytes[end_of_second - 4..end_of_second].fill(0);
-        fs::write(rig.out.join(FIRST), bytes).expect("written");
+        write_file(rig.out.join(FIRST), bytes);
         process(&rig.crash(pipeline), 4..6);
         assert_eq!(numbers(&rig.out.join("00000000000000000001.ndjson")), [1, 4, 5]);
     });
@@ -241,11 +241,11 @@ fn stage_waits_while_it_cannot_write() {
         let pipeline = rig.create("orders", &["save"], "");
         process(&pipeline, 0..2);
         fs::remove_dir_all(&rig.out).expect("removed");
-        fs::write(&rig.out, "in the way").expect("written");
+        write_file(&rig.out, "in the way");
         publish(&pipeline, ["2"]);
         await_error(&pipeline, "cannot write to");
         assert_eq!(first_stage(&pipeline).lag, 1);
-        fs::remove_file(&rig.out).expect("removed");
+        remove_file(&rig.out);
         settle(&pipeline);
         assert_eq!(rig.numbers(".ndjson"), [2]);
     });
@@ -254,11 +254,11 @@ fn stage_waits_while_it_cannot_write() {
 #[test]
 fn a_damaged_or_missing_ledger_doubles_no_line() {
     let harms: [fn(&Path); 3] = [
-        |ledger| fs::remove_file(ledger).expect("removed"),
-        |ledger| fs::write(ledger, [0; 100]).expect("written"),
+        |ledger| remove_file(ledger),
+        |ledger| write_file(ledger, [0; 100]),
         |ledger| {
             let text = fs::read_to_string(ledger).expect("readable");
-            fs::write(ledger, text.replace("\"time\":\"2", "\"time\":\"3")).expect("written");
+            write_file(ledger, text.replace("\"time\":\"2", "\"time\":\"3"));
         },
     ];
     for harm in harms {
@@ -266,7 +266,7 @@ fn a_damaged_or_missing_ledger_doubles_no_line() {
             let rig = Rig::new();
             let pipeline = rig.create("orders", &["save"], "rotate: 1 KiB");
             process(&pipeline, 0..40);
-            harm(&rig.scratch.path().join("orders/files/save.ledger"));
+            harm(&rig.scratch.join("orders/files/save.ledger"));
             process(&rig.crash(pipeline), 40..50);
             assert_eq!(rig.numbers(".ndjson"), all(0..50));
         });

@@ -14,7 +14,7 @@ fn readers_see_what_each_stage_saw() {
         process(&pipeline, [r#"{"row": [0, 1, 2, 3]}"#, r#"{"row": []}"#]);
         let expected = [r#"{"row":[0,3],"meta":[0,null,true]}"#, r#"{"row":[],"meta":[1,null,true]}"#];
         let mut reader = pipeline.reader(Some("label"), Start::First).expect("a stage");
-        let saved = lines(&scratch.path().join("files/save"));
+        let saved = lines(&scratch.join("files/save"));
         assert_eq!(saved.len(), expected.len());
         for (line, expected) in saved.iter().zip(expected) {
             assert!(line.contains(expected), "{line}");

@@ -9,16 +9,15 @@ use disruptor_server::api::{InputState, InputStatus};
 use disruptor_server::pipeline::Pipeline;
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use tempfile::TempDir;
-use testkit::{Patience, within};
+use testkit::{Patience, within, write_file};
 
 use crate::inputs::{append, events, reading, wait};
-use crate::{create, new_directory};
+use crate::{Scratch, create, new_directory};
 
 /// A directory `logs`, and a pipeline that reads from it.
 struct Rig {
     pipeline: Option<Pipeline>,
-    scratch: TempDir,
+    scratch: Scratch,
 }
 
 impl Rig {
@@ -46,7 +45,7 @@ impl Rig {
             "name: a\ninputs: {{log: {{file: {{path: '{}', {options}}}}}}}",
             self.path(name).display()
         );
-        self.pipeline = Some(create(&self.scratch.path().join("a"), &text, &reading(&self.path(""))));
+        self.pipeline = Some(create(&self.scratch.join("a"), &text, &reading(&self.path(""))));
     }
 
     /// Runs `change` while the pipeline is closed.
@@ -64,7 +63,7 @@ impl Rig {
         change(self);
         let mut patience = Patience::default();
         while self.pipeline.is_none() {
-            let opened = Pipeline::open(&self.scratch.path().join("a"), &reading(&self.path("")));
+            let opened = Pipeline::open(&self.scratch.join("a"), &reading(&self.path("")));
             self.pipeline = opened.inspect_err(|error| patience.check(&format!("{error:?}"))).ok();
         }
     }
@@ -87,7 +86,7 @@ fn files_that_cannot_be_read_are_reported_and_block_no_other() {
     within("files that can't be read are reported, and block no other", || {
         let mut rig = Rig::new();
         rig.shell("mkfifo a.fifo; mkdir a.dir; ln -s a.loop a.loop; seq 9999 | gzip | head -c 999 > a.gz");
-        fs::write(rig.path("a.xz"), b"\xfd7zXZ\0").expect("written");
+        write_file(rig.path("a.xz"), b"\xfd7zXZ\0");
         rig.append("a.csv", "item,count\n\"nut,1\nbolt,2\n");
         rig.append("a.bad", "oops\n");
         rig.append("a.log", "1\n");
@@ -418,8 +417,8 @@ fn positions_of_the_first_release_are_resumed() {
                     "size": text.len(), "is_left_out": false, "is_wrong": false, "is_gone": false,
                 });
                 let stored = json!({"sequence": 0, "next": 1, "files": [file]}).to_string();
-                fs::create_dir_all(rig.scratch.path().join("a/inputs")).expect("created");
-                fs::write(rig.scratch.path().join("a/inputs/log.json"), stored).expect("written");
+                fs::create_dir_all(rig.scratch.join("a/inputs")).expect("created");
+                write_file(rig.scratch.join("a/inputs/log.json"), stored);
                 rig.append(name, &[text, more].concat());
             });
             rig.expect(&[new]);

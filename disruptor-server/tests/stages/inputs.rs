@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use disruptor_server::api::{InputState, InputStatus};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
-use tempfile::TempDir;
-use testkit::{Patience, within};
+use testkit::{Patience, read_file, within, write_file};
 
-use crate::{create, create_fresh, definition, new_directory, payloads, permitting, reopen};
+use crate::{Scratch, create, create_fresh, definition, new_directory, payloads, permitting, reopen};
 
 /// Lets inputs read the files in this directory.
 pub(crate) fn reading(directory: &Path) -> StageKinds {
@@ -44,7 +43,7 @@ pub(crate) fn events(pipeline: &Pipeline, count: usize) -> Vec<String> {
 }
 
 /// Creates a directory for the files of an input, and returns its real path.
-fn input_directory(scratch: &TempDir) -> PathBuf {
+fn input_directory(scratch: &Scratch) -> PathBuf {
     let files = scratch.path().canonicalize().expect("there").join("files");
     fs::create_dir(&files).expect("created");
     files
@@ -103,7 +102,7 @@ fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
     within("a followed file loses and doubles no line through rotation and restarts", || {
         let scratch = new_directory();
         let logs = input_directory(&scratch);
-        let place = scratch.path().join("orders");
+        let place = scratch.join("orders");
         let kinds = reading(&logs);
         let log = logs.join("orders.log");
         let lines =
@@ -125,12 +124,12 @@ fn followed_file_loses_and_doubles_no_line_through_rotation_and_restarts() {
 
         // Simulate a crash, after which the stored positions lag behind the published events.
         let stored = place.join("inputs/log.json");
-        let old = fs::read(&stored).expect("stored");
+        let old = read_file(&stored);
         append(&log, &lines(30, 40));
         events(&pipeline, 40);
         drop(pipeline);
         std::thread::sleep(Duration::from_millis(300));
-        fs::write(&stored, old).expect("written");
+        write_file(&stored, old);
 
         // Meanwhile, the file is rotated twice and compressed.
         append(&log, &lines(40, 50));
@@ -166,10 +165,10 @@ fn files_of_a_pattern_are_read_in_every_form() {
             ("day-4.csv", b"a;b\r\n5;\"x;y\"\r\n"),
             ("other.json", b"{\"a\": 6}"),
         ] {
-            fs::write(files.join(name), text).expect("written");
+            write_file(files.join(name), text);
         }
         let text = format!("name: a\ninputs: {{days: {{file: {{path: '{}/day-*'}}}}}}", files.display());
-        let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
+        let pipeline = create(&scratch.join("a"), &text, &reading(&files));
         let mut found = events(&pipeline, 5);
         found.sort();
         assert_eq!(
@@ -185,9 +184,9 @@ fn file_with_a_mistake_waits_for_its_correction() {
         let scratch = new_directory();
         let files = input_directory(&scratch);
         let path = files.join("orders.ndjson");
-        fs::write(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n").expect("written");
+        write_file(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n");
         let text = format!("name: a\ninputs: {{orders: {{file: {{path: '{}'}}}}}}", path.display());
-        let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
+        let pipeline = create(&scratch.join("a"), &text, &reading(&files));
         let input = wait(&pipeline, "the mistake is shown", |input| input.state == InputState::Waiting);
         let error = input.last_error.expect("one");
         assert!(
@@ -195,14 +194,14 @@ fn file_with_a_mistake_waits_for_its_correction() {
             "{error}"
         );
         // Editors save by writing a new file.
-        fs::write(files.join("new"), "{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n").expect("written");
+        write_file(files.join("new"), "{\"a\":1}\n{\"a\":2}\n{\"a\":3}\n");
         fs::rename(files.join("new"), &path).expect("renamed");
         assert_eq!(events(&pipeline, 3), ["{\"a\":1}", "{\"a\":2}", "{\"a\":3}"]);
         wait(&pipeline, "the input goes on", |input| input.state == InputState::Running);
 
         let text = text.replace("ndjson'", "ndjson', skip_errors: true");
-        fs::write(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n").expect("written");
-        let skipping = create(&scratch.path().join("b"), &text, &reading(&files));
+        write_file(&path, "{\"a\":1}\n{\"a\":2\n{\"a\":3}\n");
+        let skipping = create(&scratch.join("b"), &text, &reading(&files));
         assert_eq!(events(&skipping, 2), ["{\"a\":1}", "{\"a\":3}"]);
     });
 }
@@ -211,13 +210,13 @@ fn file_with_a_mistake_waits_for_its_correction() {
 fn link_that_leads_out_of_the_allowed_directory_is_not_followed() {
     within("a link that leads out of the allowed directory is not followed", || {
         let scratch = new_directory();
-        let (files, secret) = (scratch.path().join("files"), scratch.path().join("secret"));
+        let (files, secret) = (scratch.join("files"), scratch.join("secret"));
         fs::create_dir(&files).expect("created");
-        fs::write(&secret, "1\n").expect("written");
+        write_file(&secret, "1\n");
         std::os::unix::fs::symlink(&secret, files.join("orders.log")).expect("linked");
         let path = files.canonicalize().expect("there").join("orders.log");
         let text = format!("name: a\ninputs: {{log: {{file: {{path: '{}'}}}}}}", path.display());
-        let pipeline = create(&scratch.path().join("a"), &text, &reading(&files));
+        let pipeline = create(&scratch.join("a"), &text, &reading(&files));
         let input = wait(&pipeline, "the link is refused", |input| input.state == InputState::Waiting);
         assert!(input.last_error.expect("one").contains("orders.log: it is a link"));
         assert_eq!(pipeline.stream().committed(), 0);
@@ -227,7 +226,7 @@ fn link_that_leads_out_of_the_allowed_directory_is_not_followed() {
 #[test]
 fn inputs_need_the_operators_permission() {
     let scratch = new_directory();
-    let kinds = reading(scratch.path());
+    let kinds = reading(&scratch);
     let mistakes = |input: &str| {
         let text = format!("name: a\ninputs: {{it: {input}}}");
         let problems = Pipeline::validate(&definition(&text), &kinds).err().unwrap_or_default();
@@ -254,14 +253,14 @@ fn file_input_continues_once_its_positions_can_be_read() {
     within("a file input continues once its positions can be read", || {
         let scratch = new_directory();
         let logs = input_directory(&scratch);
-        let place = scratch.path().join("orders");
+        let place = scratch.join("orders");
         let kinds = reading(&logs);
         let log = logs.join("orders.log");
         append(&log, "1\n");
         let text = format!("name: orders\ninputs: {{log: {{file: {{path: '{}'}}}}}}", log.display());
         events(&create(&place, &text, &kinds), 1);
 
-        let (stored, aside) = (place.join("inputs/log.json"), scratch.path().join("aside"));
+        let (stored, aside) = (place.join("inputs/log.json"), scratch.join("aside"));
         fs::rename(&stored, &aside).expect("moved");
         append(&log, "2\n");
         let pipeline = reopen(&place, &kinds);

@@ -8,6 +8,8 @@ mod input_files;
 mod inputs;
 mod nats;
 mod route;
+#[path = "../../../disruptor-journal/tests/common/scratch.rs"]
+mod scratch;
 mod target;
 mod webhook;
 mod webhook_window;
@@ -22,22 +24,18 @@ use disruptor_engine::config::Document;
 use disruptor_engine::{BoxError, Event, Outcome, Start};
 use disruptor_server::api::{Definition, PipelineState, StageStatus};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds, Verdict};
+use scratch::{Scratch, new_directory};
 use target::Target;
-use tempfile::TempDir;
-use testkit::{LONG, Patience, until, within};
+use testkit::{LONG, Locked, Patience, remove_file, until, within, write_file};
 
 fn definition(text: &str) -> Definition {
     Document::parse("", text.as_bytes()).and_then(|document| document.get()).expect("valid")
 }
 
-fn new_directory() -> TempDir {
-    tempfile::tempdir().expect("a directory")
-}
-
 /// Creates a pipeline with the default kinds of stages, in a new directory.
-fn create_fresh(text: &str) -> (TempDir, Pipeline) {
+fn create_fresh(text: &str) -> (Scratch, Pipeline) {
     let scratch = new_directory();
-    let pipeline = create(scratch.path(), text, &StageKinds::default());
+    let pipeline = create(&scratch, text, &StageKinds::default());
     (scratch, pipeline)
 }
 
@@ -142,8 +140,7 @@ fn filters_and_maps_change_what_later_stages_and_readers_get() {
                     hide: {map: 'del(.card) | .seen = $sequence'}\n  save: {file: {}}\n";
         let (scratch, pipeline) = create_fresh(text);
         process(&pipeline, (0..10).map(|n| format!("{{\"n\": {n}, \"card\": 5}}")));
-        let written: Vec<_> =
-            lines(&scratch.path().join("files/save")).iter().map(|line| data(line)).collect();
+        let written: Vec<_> = lines(&scratch.join("files/save")).iter().map(|line| data(line)).collect();
         let expected: Vec<_> =
             (0..10).filter(|n| n % 2 == 1).map(|n| serde_json::json!({"n": n, "seen": n})).collect();
         assert_eq!(written, expected);
@@ -182,7 +179,7 @@ fn an_event_that_a_filter_cannot_handle_becomes_a_dead_letter() {
             "name: orders\nflow: < check -> save >\nstages: {check: {map: '.n + 1'}, save: {file: {}}}";
         let (scratch, pipeline) = create_fresh(text);
         process(&pipeline, ["{\"n\": 1}", "no JSON", "{\"n\": \"a\"}", "{\"n\": 2}"]);
-        assert_eq!(lines(&scratch.path().join("files/save")).len(), 2);
+        assert_eq!(lines(&scratch.join("files/save")).len(), 2);
         let mut reasons = Vec::new();
         let letters = pipeline.stream().dead_letters().expect("opened");
         letters
@@ -206,7 +203,7 @@ fn stages_continue_after_a_restart_and_files_have_each_event_once() {
              {{http: {{url: '{}', batch: 7}}}}",
             target.url()
         );
-        let directory = scratch.path().join("orders");
+        let directory = scratch.join("orders");
         for round in 0..4 {
             let pipeline =
                 if round == 0 { create(&directory, &text, &kinds) } else { reopen(&directory, &kinds) };
@@ -221,7 +218,7 @@ fn stages_continue_after_a_restart_and_files_have_each_event_once() {
         let newest =
             fs::read_dir(&files).expect("there").map(|it| it.expect("there").path()).max().expect("a file");
         let text = fs::read_to_string(&newest).expect("readable");
-        fs::write(&newest, &text[..text.len() - 5]).expect("written");
+        write_file(&newest, &text[..text.len() - 5]);
         fs::remove_dir_all(directory.join("stream/consumers/save")).expect("removed");
         let pipeline = reopen(&directory, &kinds);
         settle(&pipeline);
@@ -262,7 +259,7 @@ fn webhook_repeats_what_can_succeed_and_gives_up_on_the_rest() {
              headers: {{authorization: Bearer secret}}",
             target.url()
         );
-        let pipeline = create(scratch.path(), &text, &allowing(&[&target]));
+        let pipeline = create(&scratch, &text, &allowing(&[&target]));
         process(&pipeline, ["slow", "bad", "broken", "good"].map(|text| format!("\"{text}\"")));
         let requests = target.rest();
         let bodies: Vec<_> = requests.iter().map(|request| request.body.trim_matches('"')).collect();
@@ -275,7 +272,7 @@ fn webhook_repeats_what_can_succeed_and_gives_up_on_the_rest() {
         let shown = serde_json::to_string(pipeline.spec()).expect("JSON") + &format!("{:?}", pipeline.spec());
         assert!(!shown.replace("secret: None", "").contains("secret"), "{shown}");
         drop(pipeline);
-        let stored = reopen(scratch.path(), &allowing(&[&target]));
+        let stored = reopen(&scratch, &allowing(&[&target]));
         assert_eq!(stored.spec(), &definition(&text));
     });
 }
@@ -295,7 +292,7 @@ fn webhook_follows_no_redirect_and_calls_only_allowed_targets() {
         assert_eq!(refused[0].pointer.as_deref(), Some("/stages/notify/http/url"));
         assert!(refused[0].help.as_ref().expect("a remedy").contains("allow.targets"));
 
-        let pipeline = create(scratch.path(), &text(&target), &allowing(&[&target, &other]));
+        let pipeline = create(&scratch, &text(&target), &allowing(&[&target, &other]));
         publish(&pipeline, ["1"]);
         target.next();
         target.next();
@@ -328,17 +325,17 @@ fn webhook_trusts_the_authorities_that_the_operator_names() {
         let mut kinds = StageKinds::default();
         let mut allowed = Allowed { targets: vec![format!("localhost:{port}")], ..Allowed::default() };
         kinds.allow(&allowed).expect("valid");
-        let pipeline = create(&scratch.path().join("orders"), &text, &kinds);
+        let pipeline = create(&scratch.join("orders"), &text, &kinds);
         publish(&pipeline, ["1"]);
         let error = await_error(&pipeline, "");
         assert!(error.contains("cannot reach the target") && error.contains("certificate"), "{error}");
         drop(pipeline);
 
-        let file = scratch.path().join("own.pem");
-        fs::write(&file, own.cert.pem()).expect("written");
+        let file = scratch.join("own.pem");
+        write_file(&file, own.cert.pem());
         allowed.ca_files = vec![file];
         kinds.allow(&allowed).expect("valid");
-        let pipeline = reopen(&scratch.path().join("orders"), &kinds);
+        let pipeline = reopen(&scratch.join("orders"), &kinds);
         assert_eq!(target.next().body, "1");
         settle(&pipeline);
     });
@@ -353,27 +350,27 @@ fn a_stuck_stage_blocks_neither_deletion_nor_other_pipelines() {
         let (begun, released) = (Mutex::new(begun), Arc::new(Mutex::new(released)));
         let mut kinds = StageKinds::default();
         kinds.add("risk", move || {
-            let (begun, released) = (begun.lock().expect("no panic").clone(), Arc::clone(&released));
+            let (begun, released) = (begun.locked().clone(), Arc::clone(&released));
             move |event: &Event<'_>| -> Result<Verdict, BoxError> {
                 if event.payload() == b"stuck" {
                     begun.send(())?;
-                    released.lock().expect("no panic").recv()?;
+                    released.locked().recv()?;
                 }
                 Ok(Verdict::Pass)
             }
         });
         let [stuck, fine] = ["stuck", "fine"]
-            .map(|name| create(&scratch.path().join(name), &format!("name: {name}\nflow: < risk >"), &kinds));
+            .map(|name| create(&scratch.join(name), &format!("name: {name}\nflow: < risk >"), &kinds));
         publish(&stuck, ["stuck"]);
         is_stuck.recv_timeout(LONG).expect("it begins");
         assert_eq!(stuck.stop(Duration::from_millis(5)), ["risk"]);
         assert!(first_stage(&stuck).busy_for.is_some());
         stuck.remove().expect("deleted");
-        assert!(!scratch.path().join("stuck").exists());
+        assert!(!scratch.join("stuck").exists());
         drop(stuck);
         process(&fine, ["a"]);
 
-        let again = create(&scratch.path().join("stuck"), "name: stuck\nflow: < risk >", &kinds);
+        let again = create(&scratch.join("stuck"), "name: stuck\nflow: < risk >", &kinds);
         release.send(()).expect("it waits");
         process(&again, ["a"]);
         assert_eq!(again.report().events, 1);
@@ -403,7 +400,7 @@ fn own_stages_can_reject_fail_and_panic() {
             }
         });
         let text = "name: orders\nflow: < check -> save >\nstages: {check: {custom: risk}, save: {file: {}}}";
-        let pipeline = create(scratch.path(), text, &kinds);
+        let pipeline = create(&scratch, text, &kinds);
         let mut publisher = pipeline.stream().publisher();
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let mut outcome = |event: &str, stage: &str| {
@@ -450,7 +447,7 @@ fn stopped_stages_continue_when_they_start_again() {
         publish(&pipeline, ["1"]);
         pipeline.start();
         settle(&pipeline);
-        assert_eq!(lines(&scratch.path().join("files/save")).len(), 1);
+        assert_eq!(lines(&scratch.join("files/save")).len(), 1);
     });
 }
 
@@ -459,21 +456,21 @@ fn a_removed_stage_whose_consumer_has_stayed_loses_it_when_the_pipeline_is_next_
     within("a removed stage whose consumer has stayed loses it when the pipeline is next opened", || {
         let scratch = new_directory();
         let kinds = StageKinds::default();
-        let pipeline = create(scratch.path(), "name: orders\nstages: {check: {filter: . > 1}}", &kinds);
+        let pipeline = create(&scratch, "name: orders\nstages: {check: {filter: . > 1}}", &kinds);
         process(&pipeline, ["1"]);
         stop(&pipeline);
         drop(pipeline);
 
         // A consumer's directory is renamed to this name before it is removed.
-        let obstacle = scratch.path().join("stream/consumers/.removed");
-        fs::write(&obstacle, "").expect("written");
-        drop(Pipeline::new(scratch.path(), definition("name: orders"), &kinds));
-        assert!(scratch.path().join("stream/consumers/check").exists());
-        fs::remove_file(&obstacle).expect("removed");
+        let obstacle = scratch.join("stream/consumers/.removed");
+        write_file(&obstacle, "");
+        drop(Pipeline::new(&scratch, definition("name: orders"), &kinds));
+        assert!(scratch.join("stream/consumers/check").exists());
+        remove_file(&obstacle);
 
-        let pipeline = reopen(scratch.path(), &kinds);
+        let pipeline = reopen(&scratch, &kinds);
         assert!(pipeline.stream().consumers().is_empty());
-        assert!(!scratch.path().join("previous.json").exists());
+        assert!(!scratch.join("previous.json").exists());
     });
 }
 
@@ -537,12 +534,12 @@ fn mistakes_in_a_flow_are_explained() {
 fn single_producer_gives_one_turn_at_a_time() {
     let scratch = new_directory();
     let kinds = StageKinds::default();
-    let single = create(&scratch.path().join("a"), "{\"name\": \"a\", \"producers\": \"single\"}", &kinds);
+    let single = create(&scratch.join("a"), "{\"name\": \"a\", \"producers\": \"single\"}", &kinds);
     let turn = single.turn().expect("nobody publishes");
     assert!(single.turn().is_none());
     drop(turn);
     assert!(single.turn().is_some());
-    let multi = create(&scratch.path().join("b"), "{\"name\": \"b\"}", &kinds);
+    let multi = create(&scratch.join("b"), "{\"name\": \"b\"}", &kinds);
     let turns = (multi.turn(), multi.turn());
     assert!(turns.0.is_some() && turns.1.is_some());
 }
@@ -553,7 +550,7 @@ fn topology_is_drawn() {
     let text = "name: orders\nflow: < (save, check -> notify) >\nstages:\n  save: {file: {}}\n  notify: \
     {file: {}}\n  check: \
                 {filter: .a}\n";
-    let topology = create(scratch.path(), text, &StageKinds::default()).topology();
+    let topology = create(&scratch, text, &StageKinds::default()).topology();
     assert_eq!(topology.flow, "< journal -> (save, check -> notify) >");
     let kinds: Vec<_> = topology.stages.iter().map(|stage| stage.kind.as_str()).collect();
     assert_eq!(kinds, ["journal", "file", "filter", "file"]);

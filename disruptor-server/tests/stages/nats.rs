@@ -10,7 +10,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use disruptor_server::pipeline::{Allowed, Pipeline, StageKinds};
 use serde_json::{Value, json};
-use testkit::{LONG, Nats, within};
+use testkit::{LONG, Nats, within, write_file};
 
 use crate::{
     await_error, calling, create, definition, first_stage, new_directory, process, publish, reopen, settle,
@@ -118,9 +118,9 @@ impl Client {
 fn nats_gets_events_in_order() {
     within("NATS gets events in order", || {
         let scratch = new_directory();
-        let server = Server::start(scratch.path());
+        let server = Server::start(&scratch);
         let mut subscriber = server.subscribe("orders.>");
-        let pipeline = create(&scratch.path().join("orders"), &server.text(", batch: 7"), &server.kinds());
+        let pipeline = create(&scratch.join("orders"), &server.text(", batch: 7"), &server.kinds());
         process(&pipeline, 0..100);
         for n in 0..100 {
             let Message { subject, headers, payload } = subscriber.next();
@@ -137,8 +137,8 @@ fn nats_gets_events_in_order() {
 fn jetstream_has_each_event_once_after_restarts_on_both_sides() {
     within("JetStream has each event once after restarts on both sides", || {
         let scratch = new_directory();
-        let mut server = Server::start(scratch.path());
-        let place = scratch.path().join("orders");
+        let mut server = Server::start(&scratch);
+        let place = scratch.join("orders");
         let (text, kinds) = (server.text(", jetstream: true, timeout: 500 ms"), server.kinds());
         let pipeline = create(&place, &text, &kinds);
         publish(&pipeline, 0..10);
@@ -176,11 +176,11 @@ authorization: {users: [
 fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
     within("the permission to publish is enough, and refusals aren't handled", || {
         let scratch = new_directory();
-        let server = Server::start_with(scratch.path(), RESTRICTED);
+        let server = Server::start_with(&scratch, RESTRICTED);
         let mut subscriber = server.subscribe("orders.>");
         let start = |name: &str, text: String| {
             let text = text.replace("gateway", "stage").replace("name: orders", &format!("name: {name}"));
-            let pipeline = create(&scratch.path().join(name), &text, &server.kinds());
+            let pipeline = create(&scratch.join(name), &text, &server.kinds());
             publish(&pipeline, ["1".to_owned(), "2".repeat(990), "3".to_owned()]);
             pipeline
         };
@@ -208,14 +208,14 @@ fn permission_to_publish_is_enough_and_refusals_are_not_handled() {
 fn full_stream_makes_the_stage_wait_and_a_large_message_does_not() {
     within("a full stream makes the stage wait, and a large message doesn't", || {
         let scratch = new_directory();
-        let server = Server::start(scratch.path());
+        let server = Server::start(&scratch);
         let stream = json!({
             "name": "ORDERS", "subjects": ["orders.>"], "max_msgs": 1, "max_msg_size": 200, "discard": "new",
             "duplicate_window": Duration::from_millis(100).as_nanos(),
         });
         server.jetstream("CREATE", &stream);
         let text = server.text(", jetstream: true");
-        let pipeline = create(&scratch.path().join("orders"), &text, &server.kinds());
+        let pipeline = create(&scratch.join("orders"), &text, &server.kinds());
         process(&pipeline, ["1".repeat(300)]);
         assert_eq!(first_stage(&pipeline).failed, 1);
         // The JetStream stream accepts the first event of this batch, and the event's id soon leaves the
@@ -238,12 +238,12 @@ fn tls_needs_a_trusted_certificate() {
     within("TLS needs a trusted certificate", || {
         let scratch = new_directory();
         let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
-        let (certificate, key) = (scratch.path().join("cert.pem"), scratch.path().join("key.pem"));
-        fs::write(&certificate, own.cert.pem()).expect("written");
-        fs::write(&key, own.signing_key.serialize_pem()).expect("written");
+        let (certificate, key) = (scratch.join("cert.pem"), scratch.join("key.pem"));
+        write_file(&certificate, own.cert.pem());
+        write_file(&key, own.signing_key.serialize_pem());
         let config = format!("tls: {{cert_file: {certificate:?}, key_file: {key:?}}}");
-        let server = Server::start_with(scratch.path(), &config);
-        let (place, mut kinds) = (scratch.path().join("orders"), server.kinds());
+        let server = Server::start_with(&scratch, &config);
+        let (place, mut kinds) = (scratch.join("orders"), server.kinds());
         let pipeline = create(&place, &server.text("").replace("nats://", "tls://"), &kinds);
         publish(&pipeline, ["1"]);
         await_error(&pipeline, "certificate");

@@ -17,18 +17,18 @@ fn routed_events_arrive_once_also_after_a_crash() {
         let scratch = new_directory();
         let kinds = StageKinds::default();
         let [eu, rest] = ["eu", "rest"]
-            .map(|name| create(&scratch.path().join(name), &format!("{{\"name\": \"{name}\"}}"), &kinds));
+            .map(|name| create(&scratch.join(name), &format!("{{\"name\": \"{name}\"}}"), &kinds));
         let text = "name: orders\nflow: < hide -> spread >\nstages:\n  hide: {map: del(.card)}\n  \
                     spread: {route: {by: .region, cases: {eu: eu, '7': eu}, to: rest, when: '.n > 1'}}\n";
-        let orders = create(&scratch.path().join("orders"), text, &kinds);
+        let orders = create(&scratch.join("orders"), text, &kinds);
         let regions = ["\"eu\"", "\"us\"", "7", "null", "\"eu\""];
         process(&orders, (0..100).map(|n| format!("{{\"n\":{n},\"card\":5,\"region\":{}}}", regions[n % 5])));
         stop(&orders);
         drop(orders);
 
         // Simulate a crash before the position was stored.
-        fs::remove_dir_all(scratch.path().join("orders/stream/consumers/spread")).expect("removed");
-        let orders = reopen(&scratch.path().join("orders"), &kinds);
+        fs::remove_dir_all(scratch.join("orders/stream/consumers/spread")).expect("removed");
+        let orders = reopen(&scratch.join("orders"), &kinds);
         settle(&orders);
         let expected = |is_eu: bool| {
             let fits = move |n: &usize| *n > 1 && [0, 2, 4].contains(&(n % 5)) == is_eu;
@@ -45,7 +45,7 @@ fn events_for_a_missing_pipeline_wait_and_say_so() {
     within("events for a missing pipeline wait, and say so", || {
         let scratch = new_directory();
         let kinds = StageKinds::default();
-        let place = |name: &str| scratch.path().join(name);
+        let place = |name: &str| scratch.join(name);
         let orders = create(&place("orders"), "name: orders\nstages: {copy: {route: {to: audit}}}", &kinds);
         publish(&orders, ["1"]);
         let error = await_error(&orders, "");
@@ -69,10 +69,9 @@ fn recreated_pipeline_in_the_middle_does_not_repeat_ids() {
         let kinds = StageKinds::default();
         let route = |from: &str, to: &str| {
             let text = format!("name: {from}\nstages: {{copy: {{route: {{to: {to}}}}}}}");
-            create(&scratch.path().join(from), &text, &kinds)
+            create(&scratch.join(from), &text, &kinds)
         };
-        let (first, last) =
-            (route("first", "middle"), create(&scratch.path().join("last"), "name: last", &kinds));
+        let (first, last) = (route("first", "middle"), create(&scratch.join("last"), "name: last", &kinds));
         // Both events have the same timestamp, like events of one batch. Both also get sequence 0 in the
         // intermediate pipeline.
         let time = std::time::SystemTime::now();
@@ -95,9 +94,8 @@ fn target_gets_a_batch_once_while_another_target_fails() {
     within("a target gets a batch once while another target fails", || {
         let scratch = new_directory();
         let kinds = StageKinds::default();
-        let create = |name: &str, more: &str| {
-            create(&scratch.path().join(name), &format!("name: {name}\n{more}"), &kinds)
-        };
+        let create =
+            |name: &str, more: &str| create(&scratch.join(name), &format!("name: {name}\n{more}"), &kinds);
         let (a, b) = (create("a", ""), create("b", "producers: single"));
         let turn = b.turn();
         let orders = create("orders", "stages: {spread: {route: {by: ., cases: {'1': a, '2': b}}}}");
@@ -122,8 +120,8 @@ fn pipelines_cannot_publish_to_each_other_in_a_circle() {
     let scratch = new_directory();
     let kinds = StageKinds::default();
     let text = |from: &str, to: &str| format!("name: {from}\nstages: {{copy: {{route: {{to: {to}}}}}}}");
-    let _a = create(&scratch.path().join("a"), &text("a", "b"), &kinds);
-    let _b = create(&scratch.path().join("b"), &text("b", "c"), &kinds);
+    let _a = create(&scratch.join("a"), &text("a", "b"), &kinds);
+    let _b = create(&scratch.join("b"), &text("b", "c"), &kinds);
     for (from, to, way) in [("c", "a", "`c` -> `a` -> `b` -> `c`"), ("d", "d", "`d` -> `d`")] {
         let problems = Pipeline::validate(&definition(&text(from, to)), &kinds).expect_err("a circle");
         assert!(problems[0].text.contains(way), "{problems:?}");
@@ -151,7 +149,7 @@ fn a_batch_that_a_missing_target_holds_up_follows_an_edit_of_the_route() {
     within("a batch follows an edit", || {
         let scratch = new_directory();
         let kinds = StageKinds::default();
-        let place = |name: &str| scratch.path().join(name);
+        let place = |name: &str| scratch.join(name);
         let [eu, us] = ["eu", "us"].map(|name| create(&place(name), &format!("name: {name}"), &kinds));
         let text = |us: &str| {
             format!("name: orders\nstages: {{spread: {{route: {{by: .r, cases: {{eu: eu, us: {us}}}}}}}}}")

@@ -28,8 +28,7 @@ fn requests_share_a_connection_and_have_one_content_type() {
         let scratch = new_directory();
         let target =
             Target::start(|request| if request.body == "3" { "400 Bad" } else { "200 OK" }.to_owned());
-        let pipeline =
-            notify(scratch.path(), &target, "headers: {Content-Type: text/a, content-type: text/a}");
+        let pipeline = notify(&scratch, &target, "headers: {Content-Type: text/a, content-type: text/a}");
         process(&pipeline, 0..10);
         let requests = target.rest();
         assert_eq!(requests.len(), 10);
@@ -46,7 +45,7 @@ fn batch_comes_again_whole_when_the_target_is_busy() {
         let scratch = new_directory();
         let mut statuses = ["429 Too Many Requests\r\nretry-after: 0", "503 Unavailable"].into_iter();
         let target = Target::start(move |_| statuses.next().unwrap_or("200 OK").to_owned());
-        let pipeline = notify(scratch.path(), &target, "batch: 50, attempts: 1");
+        let pipeline = notify(&scratch, &target, "batch: 50, attempts: 1");
         pipeline.stop(LONG);
         publish(&pipeline, 0..50);
         pipeline.start();
@@ -62,13 +61,13 @@ fn retry_after_outlasts_the_backoff_and_does_not_delay_a_stop() {
         within("`Retry-After` outlasts the backoff, and doesn't delay a stop", move || {
             let scratch = new_directory();
             let asking = Target::start(move |_| format!("{status}\r\nretry-after: 3000"));
-            let waiting = notify(&scratch.path().join("waiting"), &asking, "");
+            let waiting = notify(&scratch.join("waiting"), &asking, "");
             publish(&waiting, 0..1);
             await_error(&waiting, status);
             // To let time pass, wait until a second stage with the same backoff, whose target sends no
             // `Retry-After`, has made five attempts.
             let silent = Target::start(|_| "503 Unavailable".to_owned());
-            let trying = notify(&scratch.path().join("trying"), &silent, "");
+            let trying = notify(&scratch.join("trying"), &silent, "");
             publish(&trying, 0..1);
             (0..5).for_each(|_| drop(silent.next()));
             assert_eq!((asking.rest().len(), first_stage(&waiting).failed), (1, 0));
@@ -82,7 +81,7 @@ fn event_that_breaks_the_connection_uses_up_its_attempts() {
     within("an event that breaks the connection uses up its attempts", || {
         let scratch = new_directory();
         let target = Target::start(|request| if request.body == "1" { "" } else { "200 OK" }.to_owned());
-        let pipeline = notify(scratch.path(), &target, "attempts: 3");
+        let pipeline = notify(&scratch, &target, "attempts: 3");
         process(&pipeline, 0..3);
         let bodies: Vec<_> = target.rest().into_iter().map(|request| request.body).collect();
         assert_eq!(bodies, ["0", "1", "1", "1", "2"]);
@@ -99,7 +98,7 @@ fn connection_that_is_closed_as_it_is_reused_costs_no_attempt() {
             if last.replace(request.connection) == Some(request.connection) { "" } else { "200 OK" }
                 .to_owned()
         });
-        let pipeline = notify(scratch.path(), &target, "attempts: 1");
+        let pipeline = notify(&scratch, &target, "attempts: 1");
         process(&pipeline, 0..3);
         let status = first_stage(&pipeline);
         assert_eq!((status.handled, status.failed), (3, 0));
@@ -117,7 +116,7 @@ fn target_that_never_completes_a_connection_costs_no_attempt() {
         let kinds = calling(address);
         // Nobody answers the TLS handshake, so connecting times out.
         let stage = format!("{{url: 'https://{address}/', timeout: 50 ms, attempts: 1, max_backoff: 1 ms}}");
-        let pipeline = create(scratch.path(), &format!("name: a\nstages: {{b: {{http: {stage}}}}}"), &kinds);
+        let pipeline = create(&scratch, &format!("name: a\nstages: {{b: {{http: {stage}}}}}"), &kinds);
         publish(&pipeline, 0..1);
         let _open: Vec<_> = connections.iter().take(3).collect();
         await_error(&pipeline, "cannot reach the target");
@@ -134,7 +133,7 @@ fn proxy_without_a_backend_counts_as_down() {
         thread::spawn(move || listener.incoming().for_each(drop));
         let kinds = calling(address);
         let text = format!("name: a\nstages: {{b: {{http: {{url: 'http://{address}/'}}}}}}");
-        let pipeline = create(scratch.path(), &text, &kinds);
+        let pipeline = create(&scratch, &text, &kinds);
         publish(&pipeline, 0..1);
         await_error(&pipeline, "cannot reach the target: io: it closes connections before");
     });

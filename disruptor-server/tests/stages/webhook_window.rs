@@ -90,7 +90,7 @@ fn a_failing_event_holds_up_only_its_key_and_the_position() {
     within("a failing event holds up only its key and the position", || {
         let (scratch, mut target) = (new_directory(), Holding::start());
         let pipeline =
-            create(scratch.path(), &target.url, "concurrency: 3, attempts: 2, timeout: 1 h", &target.kinds);
+            create(&scratch, &target.url, "concurrency: 3, attempts: 2, timeout: 1 h", &target.kinds);
         publish(&pipeline, ["a", "a", "b", "b", "-", "-"]);
         target.expect(&[0, 2, 4]);
         target.respond(4, "200 OK");
@@ -118,7 +118,7 @@ fn a_failing_event_holds_up_only_its_key_and_the_position() {
 fn a_stop_abandons_a_hanging_request_and_the_stage_resumes_at_that_event() {
     within("a stop abandons a hanging request", || {
         let (scratch, mut target) = (new_directory(), Holding::start());
-        let pipeline = create(scratch.path(), &target.url, "concurrency: 3, timeout: 1 h", &target.kinds);
+        let pipeline = create(&scratch, &target.url, "concurrency: 3, timeout: 1 h", &target.kinds);
         publish(&pipeline, ["a", "b", "c", "b"]);
         target.expect(&[0, 1, 2]);
         target.respond(0, "200 OK");
@@ -153,7 +153,7 @@ fn each_key_keeps_its_order_through_random_failures() {
             status.unwrap_or("200 OK").to_owned()
         });
         let more = "concurrency: 8, attempts: 100, timeout: 1 h";
-        let pipeline = create(scratch.path(), &target.url(), more, &allowing(&[&target]));
+        let pipeline = create(&scratch, &target.url(), more, &allowing(&[&target]));
         publish(&pipeline, keys.iter().map(String::as_str));
         settle(&pipeline);
         let (mut received, mut expected): (Vec<_>, Vec<_>) =
@@ -170,7 +170,7 @@ fn texts_are_encoded_in_headers_and_ids_differ_between_recreated_pipelines() {
         let (target, mut ids) = (Target::start(|_| "200 OK".to_owned()), Vec::new());
         for more in ["", "concurrency: 2"] {
             let scratch = new_directory();
-            let pipeline = create(scratch.path(), &target.url(), more, &allowing(&[&target]));
+            let pipeline = create(&scratch, &target.url(), more, &allowing(&[&target]));
             let message = Message::new(b"1").key(" Zoë\r\nx-admin: 100%").kind("order.paid").id("a/1");
             pipeline.stream().publisher().publish(message).expect("published").wait().expect("committed");
             let request = target.next();

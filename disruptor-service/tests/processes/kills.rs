@@ -10,6 +10,7 @@ use disruptor_service::CallError;
 
 use super::bank::{ACCOUNTS, Balance, BankService, Calls, bank, deposit, notified, outputs};
 use super::process::{role, start_stages, start_test};
+use super::scratch::new_directory;
 
 /// The number of calls in flight.
 const WINDOW: u64 = 8;
@@ -85,7 +86,7 @@ fn survives_kills(layout: &[&str], mut seed: u64) {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) % below
     };
-    let directory = tempfile::tempdir().unwrap();
+    let directory = new_directory();
     let directory = directory.path();
     let start = |at: usize| match at {
         0 => start_test("kills::main_process", directory, layout[0]),

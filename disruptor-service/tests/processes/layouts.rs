@@ -19,6 +19,7 @@ use super::bank::{
     outputs,
 };
 use super::process::start_stages;
+use super::scratch::new_directory;
 
 /// Starts the main process, with `parse` as its only stage.
 fn spawn(directory: &Path) -> BankService {
@@ -32,9 +33,9 @@ fn until_phase(service: &BankService, phase: Phase) {
 
 #[test]
 fn the_service_waits_for_its_processes_and_names_the_missing_stages() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = new_directory();
     // This path is much longer than the maximum length of a Unix socket address.
-    let directory = &directory.path().join("long".repeat(40));
+    let directory = &directory.join("long".repeat(40));
     std::fs::create_dir(directory).unwrap();
     let (_first, service) = (start_stages(directory, "book count"), spawn(directory));
     until("one stage is missing", || service.status().missing_stages == ["notify"]);
@@ -51,20 +52,20 @@ fn the_service_waits_for_its_processes_and_names_the_missing_stages() {
 
 #[test]
 fn scheduled_calls_and_follow_ups_come_from_other_processes() {
-    let directory = tempfile::tempdir().unwrap();
-    let (_stages, service) = (start_stages(directory.path(), "book count notify"), spawn(directory.path()));
+    let directory = new_directory();
+    let (_stages, service) = (start_stages(&directory, "book count notify"), spawn(&directory));
     service.call(&deposit(0, CHAINED)).unwrap();
-    until("all calls have arrived", || notified(directory.path()).len() == 4);
+    until("all calls have arrived", || notified(&directory).len() == 4);
     service.stop().unwrap();
-    assert!(notified(directory.path()).into_iter().eq(CHAINED..CHAINED + 4));
+    assert!(notified(&directory).into_iter().eq(CHAINED..CHAINED + 4));
 }
 
 #[test]
 fn callers_and_sessions_reach_other_processes() {
-    let directory = tempfile::tempdir().unwrap();
-    let _stages = start_stages(directory.path(), "book count notify");
+    let directory = new_directory();
+    let _stages = start_stages(&directory, "book count notify");
     let bank = Bank { book: Elsewhere, count: Elsewhere, notify: Elsewhere };
-    let service = bank.service().sessions(LONG).timeout(LONG).spawn(directory.path().join("bank")).unwrap();
+    let service = bank.service().sessions(LONG).timeout(LONG).spawn(directory.join("bank")).unwrap();
     let sessions =
         ["anna", "ben"].map(|name| (name, service.open_session(Some(Caller::user(name))).unwrap()));
     // The callers alternate for more than a whole ring.
@@ -82,10 +83,10 @@ fn callers_and_sessions_reach_other_processes() {
 
 #[test]
 fn a_spare_process_takes_over() {
-    let directory = tempfile::tempdir().unwrap();
-    let (first, service) = (start_stages(directory.path(), "book count notify"), spawn(directory.path()));
+    let directory = new_directory();
+    let (first, service) = (start_stages(&directory, "book count notify"), spawn(&directory));
     assert_eq!(service.call(&deposit(1, 5)).unwrap().value, 5);
-    let _spare = start_stages(directory.path(), "book count notify");
+    let _spare = start_stages(&directory, "book count notify");
     assert_eq!(service.call(&deposit(1, 6)).unwrap().value, 11);
     drop(first);
     until("the death is noticed", || service.status().lost_process.is_some());
@@ -94,8 +95,8 @@ fn a_spare_process_takes_over() {
 
 #[test]
 fn stages_move_between_processes_without_a_repeated_effect_or_output() {
-    let directory = tempfile::tempdir().unwrap();
-    let (directory, data) = (directory.path(), directory.path().join("bank"));
+    let directory = new_directory();
+    let (directory, data) = (directory.path(), directory.join("bank"));
     let _stages = start_stages(directory, "parse book count notify");
     let layouts: [&[&str]; 4] = [&[], &["parse", "book", "count", "notify"], &["book"], &["notify", "count"]];
     for (calls, stages) in (1..).zip(layouts) {
@@ -121,8 +122,8 @@ impl Query for Unknown {
 
 #[test]
 fn queries_of_a_remote_state_are_values() {
-    let directory = tempfile::tempdir().unwrap();
-    let (_stages, service) = (start_stages(directory.path(), "book count notify"), spawn(directory.path()));
+    let directory = new_directory();
+    let (_stages, service) = (start_stages(&directory, "book count notify"), spawn(&directory));
     for calls in 1..=20 {
         let sequence = service.call(&deposit(1, calls)).unwrap().sequence;
         let answer = service.ask(Calls).unwrap();
@@ -141,8 +142,8 @@ fn queries_of_a_remote_state_are_values() {
 
 #[test]
 fn a_remote_failure_names_its_sequence_and_can_be_skipped() {
-    let directory = tempfile::tempdir().unwrap();
-    let (_stages, service) = (start_stages(directory.path(), "book count notify"), spawn(directory.path()));
+    let directory = new_directory();
+    let (_stages, service) = (start_stages(&directory, "book count notify"), spawn(&directory));
     for (amount, kind, stage) in
         [(POISON, FailureKind::Input, "book"), (UNSENDABLE, FailureKind::Effect, "notify")]
     {
@@ -154,14 +155,14 @@ fn a_remote_failure_names_its_sequence_and_can_be_skipped() {
         service.skip(failure.sequence.unwrap()).unwrap();
     }
     assert_eq!(service.call(&deposit(1, 3)).unwrap().value, UNSENDABLE + 5);
-    until("the effect has seen the last call", || notified(directory.path()).last() == Some(&3));
+    until("the effect has seen the last call", || notified(&directory).last() == Some(&3));
     assert_eq!(service.status().lost_process, None);
 }
 
 #[test]
 fn a_remote_effect_waits_until_its_replica_leads() {
-    let directory = tempfile::tempdir().unwrap();
-    let (directory, data) = (directory.path(), directory.path().join("bank"));
+    let directory = new_directory();
+    let (directory, data) = (directory.path(), directory.join("bank"));
     // The effect's failure leaves a call in the log that the effect hasn't handled.
     let failing = Bank {
         book: super::bank::Ledger::default(),
@@ -187,8 +188,8 @@ fn a_remote_effect_waits_until_its_replica_leads() {
 
 #[test]
 fn a_remote_effect_runs_only_during_the_lease_of_the_main_process() {
-    let directory = tempfile::tempdir().unwrap();
-    let (directory, data) = (directory.path(), directory.path().join("bank"));
+    let directory = new_directory();
+    let (directory, data) = (directory.path(), directory.join("bank"));
     let [log, outputs] = ["log", "outputs"].map(|name| Options::new().open(data.join(name)).unwrap());
     let _stages = start_stages(directory, "notify");
     let service = bank(directory).stages(["parse", "book", "count"]).socket_directory(&data).detached();
@@ -226,7 +227,7 @@ fn leave_calls_for_a_stuck_effect(directory: &Path) {
 #[test]
 fn a_recovery_gets_past_a_stuck_effect_in_any_process() {
     for (here, elsewhere) in [(["parse", "notify"], "book count"), (["parse", "book"], "count notify")] {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = new_directory();
         let directory = directory.path();
         leave_calls_for_a_stuck_effect(directory);
         let _stages = start_stages(directory, elsewhere);
@@ -245,7 +246,7 @@ fn a_recovery_gets_past_a_stuck_effect_in_any_process() {
 
 #[test]
 fn a_process_with_a_stuck_effect_can_be_replaced_and_holds_up_no_stop() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = new_directory();
     let directory = directory.path();
     leave_calls_for_a_stuck_effect(directory);
     let (first, service) = (start_stages(directory, "book count notify"), spawn(directory));
@@ -270,7 +271,7 @@ fn a_process_with_a_stuck_effect_can_be_replaced_and_holds_up_no_stop() {
 
 #[test]
 fn the_calls_that_a_remote_effect_has_finished_before_it_got_stuck_count() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = new_directory();
     let directory = directory.path();
     std::fs::write(directory.join("stuck"), "").unwrap();
     let (_stages, service) = (start_stages(directory, "book count notify"), spawn(directory));
@@ -317,7 +318,7 @@ fused!(Unshareable, Boxed);
 
 #[test]
 fn fused_stages_move_together_and_the_replies_stay() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = new_directory();
     let path = directory.path().to_owned();
     // A thread can stand in for a stage process, because `run_stages` maps the ring separately.
     std::thread::spawn(move || Fused { add: Count(10) }.service().run_stages(path));
@@ -332,7 +333,7 @@ fn assert_rejected<T: std::fmt::Debug>(result: Result<T, Error>, part: &str) {
 
 #[test]
 fn a_wrong_layout_is_rejected_with_the_fix() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = new_directory();
     let here = || Fused { add: Count(0) }.service();
     assert_rejected(
         Unshareable { add: Elsewhere }.service().start(&directory),
@@ -358,7 +359,7 @@ fused!(OtherEvent, Wider);
 
 #[test]
 fn a_process_of_another_build_gives_up_and_the_service_keeps_waiting() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = new_directory();
     let service = Fused { add: Elsewhere }.service().spawn(&directory).unwrap();
     assert_rejected(Fused { add: Count(0) }.service().version(2).run_stages(&directory), "version 2");
     assert_rejected(OtherEvent { add: Count(0) }.service().run_stages(&directory), "Wider");

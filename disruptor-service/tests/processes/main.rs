@@ -5,3 +5,5 @@ mod bank;
 mod kills;
 mod layouts;
 mod process;
+#[path = "../../../disruptor-journal/tests/common/scratch.rs"]
+mod scratch;

@@ -1,7 +1,6 @@
 //! A service that uses every feature, and a model of it.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -10,7 +9,7 @@ use disruptor_service::{
     BoxError, Context, Options, Sequence, Start, State, Stream, disruptor, stored_as_json,
 };
 use serde::{Deserialize, Serialize};
-use testkit::LONG;
+use testkit::{LONG, read_file, write_file};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Command {
@@ -204,8 +203,8 @@ pub(crate) fn wait_for_hashes(bank: &BankService) {
 pub(crate) fn damage_snapshots(directory: &Path, notes: &[usize]) {
     for note in notes {
         let path = directory.join(format!("log/consumers/_note-snapshot-{note}/snapshot"));
-        let mut bytes = fs::read(&path).expect("a snapshot");
+        let mut bytes = read_file(&path);
         *bytes.last_mut().expect("not empty") ^= 1;
-        fs::write(path, bytes).expect("written");
+        write_file(path, bytes);
     }
 }

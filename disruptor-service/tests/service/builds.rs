@@ -10,6 +10,7 @@ use disruptor_service::{
     state_as_json, stored_as_binary, stored_as_json,
 };
 use serde::{Deserialize, Serialize};
+use testkit::write_file;
 
 use crate::support::{Operate, Prepare, temporary};
 
@@ -82,7 +83,7 @@ fn crashed_after_answer() -> tempfile::TempDir {
 fn lose_power(directory: &Path) {
     let record = [1, 0, 0, 0, 0].map(u64::to_le_bytes).concat();
     let checksum = twox_hash::XxHash64::oneshot(0, &record).to_le_bytes();
-    std::fs::write(directory.join("log/answered"), [&record[..], &checksum].concat()).expect("written");
+    write_file(directory.join("log/answered"), [&record[..], &checksum].concat());
 }
 
 #[test]

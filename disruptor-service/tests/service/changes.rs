@@ -9,7 +9,7 @@ use disruptor_service::{
     state_as_binary,
 };
 use serde::{Deserialize, Serialize};
-use testkit::LONG;
+use testkit::{LONG, read_file, write_file};
 
 use crate::support::{Operate, Prepare, open_stream, temporary};
 
@@ -336,9 +336,9 @@ fn a_resharded_service_survives_the_loss_of_its_outputs_and_a_damaged_manifest()
     wide.start(Settings { since: Some(Build::FIRST), ignores_snapshots: false }, scratch.path()).end(false);
     std::fs::remove_dir_all(scratch.path().join("outputs")).expect("removed");
     let path = scratch.path().join("log/consumers/_note-manifest/snapshot");
-    let mut bytes = std::fs::read(&path).expect("a manifest");
+    let mut bytes = read_file(&path);
     *bytes.last_mut().expect("not empty") ^= 1;
-    std::fs::write(path, bytes).expect("written");
+    write_file(path, bytes);
     order_all(&*wide.start(Settings::default(), scratch.path()), 0);
 }
 

@@ -11,6 +11,7 @@ use disruptor_service::{
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use testkit::{read_file, write_file};
 
 use crate::support::temporary;
 
@@ -237,7 +238,7 @@ fn the_test_against_a_file_names_the_field_however_the_file_was_saved() {
     let scratch = temporary();
     let file = scratch.path().join("contract.json");
     let check = |text: &[u8], build: fn() -> JarBuilder| {
-        std::fs::write(&file, text).expect("written");
+        write_file(&file, text);
         std::panic::catch_unwind(|| build().assert_contract(&file))
             .map_err(|it| *it.downcast::<String>().unwrap())
     };
@@ -259,6 +260,6 @@ fn the_test_against_a_file_names_the_field_however_the_file_was_saved() {
     );
     for damaged in [&b"\xff\xfe{\0}\0"[..], b"", b"<<<<<<< HEAD"] {
         assert!(check(damaged, jar).expect_err("it isn't JSON").contains("restore the file"));
-        assert_eq!(std::fs::read(&file).expect("readable"), damaged);
+        assert_eq!(read_file(&file), damaged);
     }
 }

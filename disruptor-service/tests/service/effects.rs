@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_engine::lock;
 use disruptor_service::{FailureKind, Phase, Sequence, disruptor};
-use testkit::{LONG, until};
+use testkit::{LONG, until, write_file};
 
 use crate::bank::Command::Add;
 use crate::bank::*;
@@ -183,7 +183,7 @@ fn pending_effects_survive_a_damaged_position_and_a_build_without_the_effect() {
     let error = Quiet {}.service().start(&scratch).expect_err("an effect is pending").to_string();
     assert!(error.contains("at sequence 0: this build lacks the effect `store`"), "{error}");
 
-    std::fs::write(scratch.path().join("log/consumers/effect-store/position"), "junk").expect("written");
+    write_file(scratch.path().join("log/consumers/effect-store/position"), "junk");
     let (sender, stored) = std::sync::mpsc::channel();
     let _repaired = Failing { store: move |input: &u64| sender.send(*input) }.service().start(&scratch);
     assert_eq!(testkit::within("the effect runs", move || stored.recv()), Ok(7));

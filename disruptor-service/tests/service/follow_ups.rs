@@ -7,7 +7,7 @@ use std::time::Duration;
 use disruptor_engine::lock;
 use disruptor_service::{Builder, CallError, FollowUp, Phase, Simulation, disruptor, state_as_json};
 use serde::{Deserialize, Serialize};
-use testkit::{LONG, until};
+use testkit::{LONG, until, write_file};
 
 use crate::support::{Operate, Prepare, open_stream, temporary};
 
@@ -77,7 +77,7 @@ fn a_burst_larger_than_the_ring_gets_each_follow_up_once_even_if_the_effect_is_r
     until("all orders are paid", || payments(&first) == orders);
     first.detach();
 
-    std::fs::write(scratch.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
+    write_file(scratch.path().join("log/consumers/effect-charge/position"), "lost");
     let second = till(pay).started(&scratch);
     second.answer(&200);
     second.stop().expect("no failure");
@@ -287,5 +287,5 @@ fn leave_backlog(directory: &tempfile::TempDir) {
     let first = till(|_, _| Ok(())).started(directory);
     first.answers(&[1; 100]);
     first.detach();
-    std::fs::write(directory.path().join("log/consumers/effect-charge/position"), "lost").expect("written");
+    write_file(directory.path().join("log/consumers/effect-charge/position"), "lost");
 }

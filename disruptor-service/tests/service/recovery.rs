@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use disruptor_service::{BoxError, CallError, Error, FailureKind, Retention, State, disruptor};
-use testkit::until;
+use testkit::{Locked, until};
 
 use crate::bank::Command::Add;
 use crate::bank::*;
@@ -182,7 +182,7 @@ struct Shared(Arc<Mutex<u64>>);
 
 impl State for Shared {
     fn save(&self, into: &mut Vec<u8>) -> Result<(), BoxError> {
-        into.extend(self.0.lock().expect("not poisoned").to_le_bytes());
+        into.extend(self.0.locked().to_le_bytes());
         Ok(())
     }
 
@@ -201,7 +201,7 @@ disruptor! {
     input: price: u64;
     reply: limit: Limit;
     quote(&price, context) -> limit { state: Shared } = |total, price, context| {
-        *total.0.lock().expect("not poisoned") += price;
+        *total.0.locked() += price;
         if *price == 2 {
             context.emit(&Limit(Some(f64::NAN)));
         }

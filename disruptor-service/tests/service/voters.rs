@@ -6,7 +6,7 @@ use disruptor_engine::Consumer;
 use disruptor_service::{
     Builder, CallError, Declaration, FailureKind, Pending, Service, Start, Stream, is_internal,
 };
-use testkit::{LONG, until};
+use testkit::{LONG, remove_file, until};
 
 use crate::bank::options;
 use crate::builds::{broken, dearer, first, richer};
@@ -139,7 +139,7 @@ fn copy_after_answer() -> (tempfile::TempDir, i64) {
     leader.commit_until(|_| pending.is_ready());
     let sequence = pending.wait().expect("a reply").sequence;
     leader.crash();
-    std::fs::remove_file(scratch.path().join("log/answered")).expect("removed");
+    remove_file(scratch.path().join("log/answered"));
     (scratch, sequence)
 }
 
@@ -176,7 +176,7 @@ fn a_fix_takes_over_from_a_leader_that_has_failed() {
     let _unanswered = leader.service.send(&broken::Command::Pay { cents: 1 }).expect("sent");
     leader.commit_until(|it| it.service.status().failure.is_some());
     leader.crash();
-    std::fs::remove_file(scratch.path().join("log/answered")).expect("removed");
+    remove_file(scratch.path().join("log/answered"));
 
     let mut next = Leader::start(&scratch, first::till());
     next.commit_until_recovered();

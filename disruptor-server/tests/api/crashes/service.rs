@@ -1,13 +1,12 @@
 //! Services that end the server's process.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use disruptor_server::{Builder, Served};
 use disruptor_service::{BoxError, Context, State, disruptor};
 use serde_json::{Value, json};
-use testkit::within;
+use testkit::{within, write_file};
 
 use super::{Supervised, has_alert, obey, stage, try_get};
 use crate::client::{Json, curl, new_directory, try_call};
@@ -89,7 +88,7 @@ pub(super) fn add_to(server: Builder, directory: &Path) -> Builder {
 /// Starts a server with these marker files, and sends one input to its service.
 fn start(files: &[&str], input: &str) -> Supervised {
     let scratch = new_directory();
-    files.iter().for_each(|file| fs::write(scratch.path().join(file), "").expect("written"));
+    files.iter().for_each(|file| write_file(scratch.join(file), ""));
     let mut server = Supervised::start_in(scratch, &[("other", "1")]);
     server.until_service("the service is live", |service| service["phase"] == "live");
     let address = server.address().expect("it listens");
@@ -110,7 +109,7 @@ impl Supervised {
     }
 
     fn post(&self, path: &str, body: &str) -> Value {
-        curl(self.address().expect("it listens"), path, body).expect(200).json()
+        curl(self.address().expect("it listens"), path, body).ok_json()
     }
 
     /// Waits for the recovery, and returns how many inputs the service has applied before this call.

@@ -6,10 +6,11 @@ use disruptor_api::wire::{Frame, VERSION};
 use disruptor_server::WithCaller;
 use disruptor_service::{Caller, state_as_json};
 use schemars::JsonSchema;
+use testkit::write_file;
 
 use super::connect::{Peer, encode};
 use super::*;
-use crate::client::{call_on, new_directory};
+use crate::client::{Starting, call_on, new_directory};
 
 disruptor! {
     struct Mirror;
@@ -43,14 +44,13 @@ fn start(scratch: &Path, tokens: &[(&str, Role, bool)], grace: Duration) -> (Ser
         (secret, json!({"name": name, "role": role, "sha256": token.sha256, "issuer": issuer}))
     };
     let (secrets, tokens): (Vec<_>, Vec<_>) = tokens.iter().map(token).unzip();
-    std::fs::write(scratch.join("a.json"), json!({"server": {"tokens": tokens}}).to_string())
-        .expect("written");
+    write_file(scratch.join("a.json"), json!({"server": {"tokens": tokens}}).to_string());
     let served = || {
         let mirror = Mirror { reflect: Looks(0) }.service().sessions(grace).schemas().message_schema::<u64>();
         Served::new(mirror).typed_query("connect", |_: &Looks, asked: WithCaller<()>| asked.caller)
     };
     let server = plain(&scratch.join("data")).config(scratch.join("a.json"));
-    (server.service("till", served()).service("other", served()).start().expect("started"), secrets)
+    (server.service("till", served()).service("other", served()).started(), secrets)
 }
 
 fn request(server: &Server, secret: &str, target: &str, body: &str) -> Response {
@@ -80,7 +80,7 @@ fn resume(server: &Server, ticket: &str, session: Option<u64>) -> (Peer, Value) 
 fn a_users_ticket_calls_and_queries_one_service_and_nothing_else() {
     let scratch = new_directory();
     let tokens = [("shop", Role::Write, true), ("anna", Role::Write, false), ("viewer", Role::Read, true)];
-    let (server, secrets) = start(scratch.path(), &tokens, Duration::MAX);
+    let (server, secrets) = start(&scratch, &tokens, Duration::MAX);
     let [anna, ben] =
         ["subject=anna", "subject=b%C3%A9n.1"].map(|it| ticket(&server, &secrets[0], it).expect("issued"));
     assert_eq!(ticket(&server, &secrets[1], "subject=ben"), Err(403));
@@ -92,7 +92,7 @@ fn a_users_ticket_calls_and_queries_one_service_and_nothing_else() {
         for (count, (secret, by)) in
             (1..).zip([(&anna, "user:anna"), (&ben, "user:bén.1"), (&secrets[1], "token:anna")])
         {
-            assert_eq!(look(secret).expect(200).json()["reply"]["Ok"], json!({"by": by, "count": count}));
+            assert_eq!(look(secret).ok_json()["reply"]["Ok"], json!({"by": by, "count": count}));
             assert_eq!(
                 request(&server, secret, &format!("POST {TILL}/query/connect"), "").json()["reply"],
                 by
@@ -125,7 +125,7 @@ fn a_users_ticket_calls_and_queries_one_service_and_nothing_else() {
 #[test]
 fn a_repeated_request_keeps_its_caller_until_its_ticket_expires() {
     let scratch = new_directory();
-    let (server, _) = start(scratch.path(), &[], Duration::MAX);
+    let (server, _) = start(&scratch, &[], Duration::MAX);
     let stream = TcpStream::connect(server.address()).expect("connected");
     let look = |ticket: &str| {
         let header = format!("Authorization: Bearer {ticket}");
@@ -146,7 +146,7 @@ fn a_repeated_request_keeps_its_caller_until_its_ticket_expires() {
 #[test]
 fn another_user_with_the_same_client_id_gets_neither_the_session_nor_the_reply() {
     let scratch = new_directory();
-    let (server, secrets) = start(scratch.path(), &[("root", Role::Admin, false)], Duration::MAX);
+    let (server, secrets) = start(&scratch, &[("root", Role::Admin, false)], Duration::MAX);
     let [anna, ben] =
         ["subject=anna", "subject=ben"].map(|it| ticket(&server, &secrets[0], it).expect("issued"));
     let look = encode(&[Frame::Call { number: 0, input: b"{}" }]);
@@ -178,7 +178,7 @@ fn another_user_with_the_same_client_id_gets_neither_the_session_nor_the_reply()
 #[test]
 fn a_client_that_answers_no_heartbeat_expires_although_its_socket_is_open() {
     let scratch = new_directory();
-    let (server, _) = start(scratch.path(), &[], Duration::from_secs(1));
+    let (server, _) = start(&scratch, &[], Duration::from_secs(1));
     let anna = ticket(&server, "", "subject=anna").expect("issued");
     let (_silent, opened) = resume(&server, &anna, None);
     until("the session expires", || status(server.address())["sessions"] == 0);
@@ -191,7 +191,7 @@ fn a_client_that_answers_no_heartbeat_expires_although_its_socket_is_open() {
 #[test]
 fn the_contract_tells_what_a_type_accepts_from_what_it_writes() {
     let scratch = new_directory();
-    let (server, _) = start(scratch.path(), &[], Duration::MAX);
+    let (server, _) = start(&scratch, &[], Duration::MAX);
     let answer = server.get(&format!("{TILL}/openapi.json")).expect(200);
     let api = answer.json();
     for reference in answer.text().split("\"#").skip(1).filter_map(|rest| rest.split('"').next()) {

@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::net::TcpStream;
 
 use disruptor_api::wire::{Frame, Frames, VERSION};
-use testkit::LONG;
+use testkit::{LONG, write_file};
 use tungstenite::client::IntoClientRequest;
 use tungstenite::{HandshakeError, Message, WebSocket};
 
 use super::*;
-use crate::client::new_directory;
+use crate::client::{Starting, new_directory};
 
 pub(super) const HELLO: Frame<'_> = hello(VERSION, 7, None);
 
@@ -128,7 +128,7 @@ fn describe(frame: Frame<'_>) -> Value {
 }
 
 fn configured(scratch: &Path, config: &Value) -> Builder {
-    std::fs::write(scratch.join("config.json"), config.to_string()).expect("written");
+    write_file(scratch.join("config.json"), config.to_string());
     builder(&scratch.join("data"), &Arc::default(), 1).config(scratch.join("config.json"))
 }
 
@@ -136,7 +136,7 @@ fn configured(scratch: &Path, config: &Value) -> Builder {
 fn calls_are_applied_in_order_and_a_refused_call_affects_no_other() {
     let scratch = new_directory();
     let config = json!({"pipelines": [{"name": "till", "max_event": "1 KiB"}]});
-    let server = configured(scratch.path(), &config).start().expect("started");
+    let server = configured(&scratch, &config).started();
     let (mut peer, _) = Peer::open(server.address(), 1, None);
     let refused =
         [(1, &b"{"[..]), (2, b""), (3, &[b' '; 2000])].map(|(number, input)| Frame::Call { number, input });
@@ -158,7 +158,7 @@ fn calls_are_applied_in_order_and_a_refused_call_affects_no_other() {
 #[test]
 fn a_query_that_waits_holds_up_no_call_and_no_shutdown() {
     let scratch = new_directory();
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     let (mut peer, _) = Peer::open(server.address(), 1, None);
     peer.send([query(0, "double", i64::MAX), sale(0, 5)].concat());
     let reply = peer.next();
@@ -173,7 +173,7 @@ fn a_query_that_waits_holds_up_no_call_and_no_shutdown() {
 #[test]
 fn a_new_connection_ends_the_old_one_and_gets_its_replies_even_after_a_restart() {
     let (scratch, build) = (new_directory(), Arc::<Build>::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     let (mut old, welcome) = Peer::open(server.address(), 1, None);
     let since = welcome["sequence"].as_i64();
     old.send([sale(0, 5), sale(1, 2)].concat());
@@ -196,7 +196,7 @@ fn a_new_connection_ends_the_old_one_and_gets_its_replies_even_after_a_restart()
     drop((old, new));
     stopping.join().expect("no panic");
 
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     let (mut peer, _) = Peer::open(server.address(), 1, since);
     peer.send([encode(&[Frame::Ack { below: 2 }]), sale(2, 1), sale(3, SLOW), sale(4, 1)].concat());
     assert_eq!(peer.outcomes(3), [8, 8 + SLOW, 9 + SLOW]);
@@ -205,7 +205,7 @@ fn a_new_connection_ends_the_old_one_and_gets_its_replies_even_after_a_restart()
 #[test]
 fn a_copy_of_a_client_gets_no_reply_to_another_call() {
     let scratch = new_directory();
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     let (mut original, _) = Peer::open(server.address(), 1, None);
     original.send([sale(0, 5), sale(1, 2), sale(2, 1)].concat());
     assert_eq!(original.outcomes(3), [5, 7, 8]);
@@ -221,7 +221,7 @@ fn a_copy_of_a_client_gets_no_reply_to_another_call() {
 #[test]
 fn an_invalid_handshake_is_refused_as_rfc_6455_says() {
     let scratch = new_directory();
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     for route in ["connect", "events"] {
         let shake = |version: &str, key: &str| {
             let (version, key) =
@@ -237,7 +237,7 @@ fn an_invalid_handshake_is_refused_as_rfc_6455_says() {
 #[test]
 fn a_violation_ends_the_connection_with_its_place_its_cause_and_the_fix() {
     let scratch = new_directory();
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     let credit = Peer::open(server.address(), 1, None).1["credit"].as_u64().expect("a credit");
     let ack = |below| encode(&[Frame::Ack { below }]);
     let after_hello = |bytes: &[u8]| Message::binary([&encode(&[HELLO]), bytes].concat());
@@ -275,7 +275,7 @@ fn a_violation_ends_the_connection_with_its_place_its_cause_and_the_fix() {
 #[test]
 fn a_client_may_acknowledge_calls_whose_replies_it_has_not_read() {
     let scratch = new_directory();
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     let (mut peer, welcome) = Peer::open(server.address(), 1, None);
     let calls = welcome["credit"].as_u64().expect("a credit") + 100;
     peer.send(
@@ -297,10 +297,9 @@ fn a_client_that_does_not_read_stalls_only_itself_and_is_dropped() {
     };
     let service = Till { sum: Sum(0, Arc::default()) }.service();
     let till = Served::with_formats(service, |body| Ok(serde_json::from_slice(body)?), show);
-    let config = scratch.path().join("config.toml");
-    std::fs::write(&config, "server.limits.read_timeout = '300 ms'").expect("written");
-    let server =
-        plain(&scratch.path().join("data")).config(config).service("till", till).start().expect("started");
+    let config = scratch.join("config.toml");
+    write_file(&config, "server.limits.read_timeout = '300 ms'");
+    let server = plain(&scratch.join("data")).config(config).service("till", till).started();
     let address = server.address();
     let open = |message: Vec<u8>| {
         let mut peer = Peer::upgrade(address, "", &[]).expect("upgraded");
@@ -322,7 +321,7 @@ fn a_large_message_needs_memory_and_its_buffer_gives_way_to_other_requests() {
     let scratch = new_directory();
     let config =
         json!({"server": {"memory": "16 MiB"}, "pipelines": [{"name": "till", "max_event": "16 MiB"}]});
-    let server = configured(scratch.path(), &config).start().expect("started");
+    let server = configured(&scratch, &config).started();
     let address = server.address();
     let large = [&b"{\"amount\":1}"[..], &[b' '; 3 << 20]].concat();
     let (mut holder, _) = Peer::open(address, 1, None);
@@ -334,14 +333,14 @@ fn a_large_message_needs_memory_and_its_buffer_gives_way_to_other_requests() {
     let waiting = std::thread::spawn(move || address.curl(&format!("{TILL}/call"), large));
     assert_eq!(holder.error()["code"], "memory_full");
     drop(holder);
-    assert_eq!(waiting.join().expect("no panic").expect(200).json()["reply"], 2);
+    assert_eq!(waiting.join().expect("no panic").ok_json()["reply"], 2);
 }
 
 #[test]
 fn each_call_counts_against_the_rate_limit_and_waits_instead_of_failing() {
     let scratch = new_directory();
     let config = json!({"server": {"limits": {"requests_per_second": 20}}});
-    let server = configured(scratch.path(), &config).start().expect("started");
+    let server = configured(&scratch, &config).started();
     let started = std::time::Instant::now();
     let (mut peer, _) = Peer::open(server.address(), 1, None);
     peer.send((0..25).flat_map(|number| sale(number, 1)).collect());
@@ -358,12 +357,12 @@ fn calls_need_a_token_that_may_write_or_its_ticket_for_connecting() {
     let [write, read] = [write, read].map(|secret| format!("Bearer {secret}"));
     let config =
         |writer: &Token| json!({"server": {"tokens": [writer, reader], "origins": ["https://shop.example"]}});
-    let server = configured(scratch.path(), &config(&writer)).start().expect("started");
+    let server = configured(&scratch, &config(&writer)).started();
     let address = server.address();
     let ticket = |query: &str| {
         let answer =
             address.call(&format!("POST {TILL}/tickets{query}"), &[&format!("Authorization: {write}")], b"");
-        format!("?ticket={}", answer.expect(200).json()["ticket"].as_str().expect("a ticket"))
+        format!("?ticket={}", answer.ok_json()["ticket"].as_str().expect("a ticket"))
     };
     let (for_events, for_calls) = (ticket(""), ticket("?connect=true"));
     assert_eq!(Peer::upgrade(address, "", &[]).err(), Some(401));
@@ -382,7 +381,7 @@ fn calls_need_a_token_that_may_write_or_its_ticket_for_connecting() {
     assert_eq!(reading.outcomes(2), [json!("forbidden"), json!(10)]);
 
     writer.role = Role::Read;
-    std::fs::write(scratch.path().join("config.json"), config(&writer).to_string()).expect("written");
+    write_file(scratch.join("config.json"), config(&writer).to_string());
     server.reload().expect("reloaded");
     assert_eq!(browser.next(), Value::Null);
     reading.send(query(0, "double", -1));

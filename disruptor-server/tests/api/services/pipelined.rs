@@ -7,7 +7,7 @@ use disruptor_server::{Role, Token};
 use testkit::LONG;
 
 use super::*;
-use crate::client::{new_directory, read_head};
+use crate::client::{Starting, new_directory, read_head};
 
 fn request(path: &str, body: impl ToString) -> String {
     let body = body.to_string();
@@ -39,7 +39,7 @@ fn receive(mut stream: TcpStream) -> Vec<Value> {
 #[test]
 fn calls_enter_the_log_before_the_first_is_answered_and_a_query_waits_for_them() {
     let (scratch, build) = (new_directory(), Arc::<Build>::default());
-    let server = start(scratch.path(), &build);
+    let server = start(&scratch, &build);
     build.blocks.store(true, SeqCst);
     let (invalid, query) = (request(&format!("{TILL}/call"), "{"), request(&format!("{TILL}/query"), ""));
     let for_hyper = request(&format!("{TILL}/query?timeout=60"), "");
@@ -55,13 +55,12 @@ fn calls_enter_the_log_before_the_first_is_answered_and_a_query_waits_for_them()
 fn calls_that_repeat_a_head_get_the_same_responses_and_the_current_settings() {
     let scratch = new_directory();
     let ((secret, token), config) =
-        (Token::generate("shop", Role::Write).expect("random"), scratch.path().join("a.json"));
+        (Token::generate("shop", Role::Write).expect("random"), scratch.join("a.json"));
     let configure =
         |token: &Token| std::fs::write(&config, json!({"server": {"tokens": [token]}}).to_string());
     configure(&token).expect("written");
     let till = Served::new(Till { sum: Sum(0, Arc::default()) }.service());
-    let server =
-        plain(&scratch.path().join("data")).config(&config).service("till", till).start().expect("started");
+    let server = plain(&scratch.join("data")).config(&config).service("till", till).started();
     let mut stream = TcpStream::connect(server.address()).expect("connected");
     let mut call = |key: &str, body: &str| {
         let headers = format!("\r\nAuthorization: Bearer {secret}\r\nIdempotency-Key: {key}\r\nHost");
@@ -86,7 +85,7 @@ fn calls_that_repeat_a_head_get_the_same_responses_and_the_current_settings() {
 #[test]
 fn more_requests_than_may_be_in_flight_keep_their_order_even_for_a_single_producer() {
     let scratch = new_directory();
-    let server = plain(scratch.path()).start().expect("started");
+    let server = plain(&scratch).started();
     for (name, producers, count) in [("many", "multi", 300), ("one", "single", 5)] {
         let definition = json!({"name": name, "producers": producers, "size": 64});
         server.curl("/api/v1/disruptor", definition.to_string()).expect(201);
@@ -102,7 +101,7 @@ fn more_requests_than_may_be_in_flight_keep_their_order_even_for_a_single_produc
 #[test]
 fn the_outputs_of_a_call_can_be_read_as_soon_as_it_is_answered() {
     let scratch = new_directory();
-    let server = start(scratch.path(), &Arc::default());
+    let server = start(&scratch, &Arc::default());
     let (address, group) = (server.address(), "/api/v1/disruptor/till-outputs/groups/all");
     address.call(&format!("PUT {group}"), &[], b"{}").expect(201);
     for amount in 1..=3 {
