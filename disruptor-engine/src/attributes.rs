@@ -65,7 +65,7 @@ impl Attributes {
     /// Returns the attributes as one string, or `None` if there are none. Each attribute is written as
     /// `SEPARATOR` followed by `name=value`. The string lacks the `PREFIX` of the stored form.
     pub(crate) fn encoded(&self) -> Option<&str> {
-        if self.0.is_empty() { None } else { Some(&self.0) }
+        (!self.0.is_empty()).then_some(&self.0)
     }
 }
 

@@ -83,9 +83,8 @@ impl Findings {
     /// Replaces the known damage with the result of a scrub, unless a report has arrived since its start.
     pub(crate) fn record_scrub(&self, reports_at_start: u64, damage: Option<Damage>) {
         let mut found = lock(&self.0);
-        let was_reported_during_scrub = found.reports != reports_at_start;
         // A clean scrub keeps a new report, which may concern a file that the scrub had already read.
-        if damage.is_some() || !was_reported_during_scrub {
+        if damage.is_some() || found.reports == reports_at_start {
             found.damage = damage;
         }
     }

@@ -298,8 +298,7 @@ fn segment_bytes(max_letter_bytes: usize) -> u64 {
     const GIB: u64 = 1 << 30;
     // Capping first keeps the rounding from overflowing.
     let letter_bytes = (max_letter_bytes as u64).min(GIB);
-    let with_spare = letter_bytes.next_multiple_of(MIB) + MIB;
-    with_spare.clamp(16 * MIB, GIB)
+    (letter_bytes.next_multiple_of(MIB) + MIB).clamp(16 * MIB, GIB)
 }
 
 /// Returns the payload of a dead letter, which `split` takes apart.

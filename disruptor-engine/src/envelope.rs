@@ -349,8 +349,7 @@ impl<'a> Event<'a> {
         let mut fields = Fields(&self.stored[PLAIN_BYTES..]);
         // The fields are stored in the order of their flags, so skip those with a lower flag.
         for other in [KEY, ID, KIND, EVENT_VERSION, CORRELATION] {
-            let is_present = flags & other != 0;
-            if is_present && other < flag {
+            if flags & other != 0 && other < flag {
                 fields.skip_field(other)?;
             }
         }
@@ -396,10 +395,7 @@ impl<'a> Event<'a> {
     pub fn only_version(&self) -> Option<u32> {
         let first_field = self.stored[PLAIN_BYTES..].first_chunk()?;
         let flags = self.stored[FLAGS_OFFSET];
-        if flags != EVENT_VERSION {
-            return None;
-        }
-        Some(u32::from_le_bytes(*first_field))
+        (flags == EVENT_VERSION).then(|| u32::from_le_bytes(*first_field))
     }
 
     /// Returns the correlation id, such as the id of a request.

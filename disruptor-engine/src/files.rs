@@ -81,11 +81,11 @@ pub fn create_directories_except(path: &Path, ancestor: &Path) -> io::Result<()>
     if let Some(parent) = path.parent() {
         create_directories_except(parent, ancestor)?;
     }
-    if let Err(error) = disk::create_directory(path) {
-        let was_created_meanwhile = error.kind() == ErrorKind::AlreadyExists && path.is_dir();
-        if !was_created_meanwhile {
-            return Err(error);
-        }
+    // Someone else may have created it meanwhile.
+    if let Err(error) = disk::create_directory(path)
+        && (error.kind() != ErrorKind::AlreadyExists || !path.is_dir())
+    {
+        return Err(error);
     }
     sync_name_if_possible(path)
 }

@@ -217,8 +217,7 @@ impl Tracker {
     pub fn new(reading: Reading, now: Instant) -> Self {
         let last = Sample { time: now, reading };
         // Waiting events count as a stall from the start, until a later reading shows progress.
-        let has_work = reading.waiting > 0 && !reading.is_paused;
-        let stalled_since = has_work.then_some(now);
+        let stalled_since = (reading.waiting > 0 && !reading.is_paused).then_some(now);
         Self {
             last,
             samples: [last].into(),
@@ -240,8 +239,7 @@ impl Tracker {
         }
         self.track_stall(&reading, now);
         self.last = Sample { time: now, reading };
-        let is_sample_due = self.samples.back().is_none_or(|newest| now - newest.time >= SAMPLE_INTERVAL);
-        if is_sample_due {
+        if self.samples.back().is_none_or(|newest| now - newest.time >= SAMPLE_INTERVAL) {
             self.samples.push_back(self.last);
         }
         // Drop the samples that are older than `FAILURE_WINDOW`, except the newest of them. With that one,
@@ -256,12 +254,22 @@ impl Tracker {
     /// Updates `stalled_since` for a new reading. Progress or an empty backlog ends a stall.
     fn track_stall(&mut self, reading: &Reading, now: Instant) {
         if reading.position != self.last.reading.position {
-            self.forget_errors_of_long_stall(reading, now);
+            // A long stall was already reported, so its failed retries must not be reported again as too many
+            // errors.
+            if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
+                // Recent errors are the current total minus the oldest sample's total. Raising every sample
+                // to the current total makes that difference zero.
+                for sample in &mut self.samples {
+                    sample.reading.errors = reading.errors;
+                }
+            }
             self.stalled_since = None;
             self.highest_begun_event = None;
             self.errors_before_position = reading.errors;
         }
-        if self.has_advanced_within_position(reading) {
+        // A long batch or a replay makes progress although the position stands still. But if the consumer has
+        // failed at this position, a change of `current` may be just a retry.
+        if reading.current > self.highest_begun_event && reading.errors == self.errors_before_position {
             self.stalled_since = None;
             self.highest_begun_event = reading.current;
         }
@@ -271,27 +279,6 @@ impl Tracker {
             // Events are waiting, so a new stall may begin here, even right after progress.
             self.stalled_since = Some(now);
         }
-    }
-
-    /// Called when a stall ends. If the stall was long, this restarts the count of recent errors: the stall
-    /// was already reported, so its failed retries must not be reported again as too many errors.
-    fn forget_errors_of_long_stall(&mut self, reading: &Reading, now: Instant) {
-        if self.stalled_since.is_some_and(|since| now - since >= LONG_STALL) {
-            // Recent errors are the current total minus the oldest sample's total. Raising every sample to
-            // the current total makes that difference zero.
-            for sample in &mut self.samples {
-                sample.reading.errors = reading.errors;
-            }
-        }
-    }
-
-    /// Whether the consumer has made progress although its position stands still, as during a long batch or a
-    /// replay.
-    fn has_advanced_within_position(&self, reading: &Reading) -> bool {
-        // If the consumer has failed at this position, a change of `current` may be just a retry.
-        let has_failed = reading.errors != self.errors_before_position;
-        let has_begun_later_event = reading.current > self.highest_begun_event;
-        has_begun_later_event && !has_failed
     }
 
     /// Returns the limits that the last reading exceeds, the worst first.
@@ -309,7 +296,10 @@ impl Tracker {
             violations.push(Violation { reason, is_critical, duration: Some(duration) });
         }
         let warnings = [
-            (AlertReason::Behind, self.is_behind(limits)),
+            (
+                AlertReason::Behind,
+                limits.lag.map_or_else(|| self.trend().is_some(), |max_lag| reading.lag > max_lag),
+            ),
             (AlertReason::Failing, reading.restarts - oldest.restarts >= limits.restarts as u64),
             (AlertReason::Errors, reading.errors - oldest.errors >= limits.errors as u64),
             (AlertReason::Slow, reading.latency.is_some_and(|latency| latency > limits.latency)),
@@ -320,13 +310,6 @@ impl Tracker {
             }
         }
         violations
-    }
-
-    fn is_behind(&self, limits: &AlertLimits) -> bool {
-        match limits.lag {
-            Some(max_lag) => self.last.reading.lag > max_lag,
-            None => self.trend().is_some(),
-        }
     }
 
     /// Returns why and for how long the consumer has stood still, if that has lasted at least for `limit`.

@@ -65,13 +65,6 @@ fn move_note_back(note: &Named, end: Sequence) -> Result<(), Error> {
     Ok(())
 }
 
-fn reported_name(named: &Named) -> String {
-    match named.name.strip_prefix(GROUP_PREFIX) {
-        Some(group) => format!("{GROUP_STAGE_PREFIX}{group}"),
-        None => named.name.clone(),
-    }
-}
-
 impl StreamCore {
     /// Rolls back the timers and the consumers of a stream that was just opened, in case the stream has lost
     /// its newest events.
@@ -103,7 +96,9 @@ impl StreamCore {
                 self.roll_back_ahead(&named, first..end)
             } else {
                 // Even this consumer may refer to lost events: it may have rejected them, or leased them out.
-                self.roll_back_not_ahead(&named, end)
+                let rolled_back = self.unload_and_roll_back(&named, 0..end);
+                // Ignore a group's failure, so that a full disk doesn't keep the stream from opening.
+                if named.is_group() { Ok(()) } else { rolled_back }
             };
             result = result.and(rolled_back);
         }
@@ -117,18 +112,13 @@ impl StreamCore {
         let rolled_back = self.unload_and_roll_back(named, events);
         // A note isn't a real consumer, but a value that is stored like one, so it isn't listed.
         if !named.is_note() {
-            let name = reported_name(named);
+            let name = match named.name.strip_prefix(GROUP_PREFIX) {
+                Some(group) => format!("{GROUP_STAGE_PREFIX}{group}"),
+                None => named.name.clone(),
+            };
             lock(&self.consumers.rolled_back).push(name);
         }
         rolled_back
-    }
-
-    /// Rolls back a consumer whose position and state aren't beyond `end`. It may still refer to lost events:
-    /// it may have recorded them as rejected or dead-lettered, and a group may have leases on them.
-    fn roll_back_not_ahead(self: &Arc<Self>, named: &Named, end: Sequence) -> Result<(), Error> {
-        let rolled_back = self.unload_and_roll_back(named, 0..end);
-        // Ignore a group's failure, so that a full disk doesn't keep the stream from opening.
-        if named.is_group() { Ok(()) } else { rolled_back }
     }
 
     /// Rolls a consumer back to the remaining `events`. A consumer group is first unloaded from memory, so

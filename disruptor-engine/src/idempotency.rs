@@ -74,8 +74,7 @@ impl<'a> IdempotencyKey<'a> {
     /// Returns the key of a single event. `self` is the key of a batch of `event_count` events, and `index`
     /// is the event's place in that batch.
     pub(crate) fn of_event(self, index: usize, event_count: usize) -> Self {
-        let is_last = index + 1 >= event_count;
-        let next = if is_last { self.next } else { Next::Event };
+        let next = if index + 1 >= event_count { self.next } else { Next::Event };
         // A request may have several batches, so this batch needn't begin at index 0.
         let index_in_request = self.first_index.saturating_add(index as u32);
         Self { first_index: index_in_request, next, ..self }
@@ -157,8 +156,7 @@ impl Mark {
     /// Returns the mark that an envelope's `version` encodes, or `None` for an ordinary version.
     pub(crate) fn from_version(version: u32) -> Option<Self> {
         let metadata_bits = HAS_PART | HAS_INDEX | NEXT_BITS;
-        let is_mark = version & !metadata_bits == MARK_PATTERN;
-        is_mark.then_some(Self(version))
+        (version & !metadata_bits == MARK_PATTERN).then_some(Self(version))
     }
 
     pub(crate) fn to_version(self) -> u32 {

@@ -58,8 +58,7 @@ impl LatencyHistogram {
             .record_n(latency.as_nanos() as u64, events)
             .expect("the histogram grows");
         let capped_events = u32::try_from(events).unwrap_or(u32::MAX);
-        let total_latency = latency.saturating_mul(capped_events);
-        self.sum = self.sum.saturating_add(total_latency);
+        self.sum = self.sum.saturating_add(latency.saturating_mul(capped_events));
     }
 
     /// Returns the number of measured events.
@@ -88,9 +87,7 @@ impl LatencyHistogram {
     pub fn since(&self, earlier: &Self) -> Self {
         let mut nanos = Histogram::clone(&self.nanos);
         // The subtraction fails if `earlier` has more samples in some bucket.
-        let subtraction = nanos.subtract(&*earlier.nanos);
-        let has_restarted = subtraction.is_err() || self.sum < earlier.sum;
-        if has_restarted {
+        if nanos.subtract(&*earlier.nanos).is_err() || self.sum < earlier.sum {
             return self.clone();
         }
         Self { nanos: Arc::new(nanos), sum: self.sum - earlier.sum }

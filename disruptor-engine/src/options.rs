@@ -294,7 +294,6 @@ impl Options {
     pub(crate) fn idle_policy(&self) -> Option<&IdlePolicy> {
         let blocks = matches!(self.wait, WaitStrategy::Blocking | WaitStrategy::LiteBlocking);
         let is_replicated = self.is_standby || self.commit_after.is_some();
-        let replication_allows_idle = !is_replicated || self.has_write_ahead;
-        if blocks && replication_allows_idle { self.idle.as_ref() } else { None }
+        self.idle.as_ref().filter(|_| blocks && (!is_replicated || self.has_write_ahead))
     }
 }

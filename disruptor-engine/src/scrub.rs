@@ -127,13 +127,7 @@ impl Scrub {
         if core.is_closed() {
             return Err(Error::Fenced);
         }
-        self.update_findings(&core, &stepped);
-        stepped
-    }
-
-    /// Tells the stream the result of the pass, if this step has completed it or has found damage.
-    fn update_findings(&self, core: &StreamCore, stepped: &Result<Option<Scrubbed>, Error>) {
-        match stepped {
+        match &stepped {
             Ok(Some(_)) => {}
             // The pass is complete. The steps don't report a consumer's file that was already partly
             // unreadable when the stream opened. `torn_damage` returns that damage, or else `None`.
@@ -144,6 +138,7 @@ impl Scrub {
                 }
             }
         }
+        stepped
     }
 
     /// Reads the next of the remaining `parts`, or returns `None` if no part is left. Events and dead letters
@@ -159,8 +154,7 @@ impl Scrub {
             Part::DeadLetters => Scrubbed::without_events(self.read_dead_letters(core)?),
             Part::Events => self.read_events(core)?,
         };
-        let needs_more_steps = self.cursor.as_ref().is_some_and(|cursor| !cursor.unread.is_empty());
-        if !needs_more_steps {
+        if self.cursor.as_ref().is_none_or(|cursor| cursor.unread.is_empty()) {
             self.cursor = None;
             self.parts.pop();
         }
@@ -185,7 +179,10 @@ impl Scrub {
                 cursor
             }
             // The first call for this stream fixes the range of events that the pass covers.
-            not_begun => not_begun.insert(EventCursor::all(core, &tail)?),
+            not_begun => {
+                let end = tail.durable().min(core.signal.committed());
+                not_begun.insert(EventCursor { unread: core.first_sequence()?..end, reader: None })
+            }
         };
         // Retention may have removed the events, because a scrub doesn't hold it back. If the events are
         // damaged instead, the second read fails too.
@@ -194,12 +191,6 @@ impl Scrub {
 }
 
 impl EventCursor {
-    /// Selects all events that are retained, committed and in the journal's files.
-    fn all(core: &StreamCore, tail: &Tail) -> Result<Self, Error> {
-        let end = tail.durable().min(core.signal.committed());
-        Ok(Self { unread: core.first_sequence()?..end, reader: None })
-    }
-
     /// Skips the `unread` events that retention has removed, and reads the next ones.
     fn skip_removed_and_read(&mut self, core: &StreamCore, tail: &Tail) -> Result<Scrubbed, Error> {
         loop {
@@ -213,8 +204,7 @@ impl EventCursor {
             };
             // Retention may have removed more events during the read. The loop then skips those too. If the
             // events are still retained, the error is real.
-            let is_still_retained = core.first_sequence()? <= self.unread.start;
-            if is_still_retained {
+            if core.first_sequence()? <= self.unread.start {
                 return Err(error.into());
             }
         }

@@ -65,15 +65,9 @@ pub(super) struct Probe {
     upstream: Vec<Vec<usize>>,
 }
 
-/// What a probe has read of one worker.
-struct Probed {
-    status: AgentStatus,
-    reading: Reading,
-    recent_latency: Option<Latency>,
-}
-
 impl Probe {
-    fn read_workers(&self) -> Vec<Probed> {
+    /// Returns each worker's status, its reading, and its recent latency.
+    fn read_workers(&self) -> Vec<(AgentStatus, Reading, Option<Latency>)> {
         let statuses = self.source.statuses(&self.workers);
         let lags: Vec<_> = statuses.iter().map(|status| status.lag).collect();
         let mut probed = Vec::with_capacity(statuses.len());
@@ -85,7 +79,7 @@ impl Probe {
             let recent_latency = self.workers[worker].recent_latency(&status.histogram);
             let p99 = recent_latency.map(|latency| latency.p99);
             let reading = Reading { waiting, latency: p99, ..Reading::from(&status) };
-            probed.push(Probed { status, reading, recent_latency });
+            probed.push((status, reading, recent_latency));
         }
         probed
     }
@@ -98,13 +92,13 @@ impl Probe {
         while stop_signal.recv_timeout(READ_INTERVAL) == Err(RecvTimeoutError::Timeout) {
             let last_round = std::mem::take(&mut problems);
             let now = Instant::now();
-            for (worker, probed) in self.read_workers().into_iter().enumerate() {
+            for (worker, (agent, reading, latency)) in self.read_workers().into_iter().enumerate() {
                 let tracker = &mut trackers[worker];
-                tracker.record(probed.reading, now);
+                tracker.record(reading, now);
                 for violation in tracker.violations(&limits) {
                     let reason = violation.reason;
                     if problems.insert((worker, reason)) && !last_round.contains(&(worker, reason)) {
-                        hook(&Alert { reason, agent: probed.status.clone(), latency: probed.recent_latency });
+                        hook(&Alert { reason, agent: agent.clone(), latency });
                     }
                 }
             }
@@ -134,9 +128,9 @@ impl<M: MessageType> Engine<M> {
     pub fn readings(&self) -> Vec<(AgentStatus, Reading, Vec<String>)> {
         let probe = self.probe();
         let mut readings = Vec::with_capacity(self.workers.len());
-        for (probed, upstream) in probe.read_workers().into_iter().zip(&probe.upstream) {
+        for ((status, reading, _), upstream) in probe.read_workers().into_iter().zip(&probe.upstream) {
             let upstream_names = upstream.iter().map(|index| self.workers[*index].name.clone()).collect();
-            readings.push((probed.status, probed.reading, upstream_names));
+            readings.push((status, reading, upstream_names));
         }
         readings
     }

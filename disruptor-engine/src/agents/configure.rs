@@ -27,7 +27,16 @@ impl<M: MessageType> EngineBuilder<M> {
         config.check_agents(&names)?;
         check_cores(&config)?;
 
-        self.override_ring(&config);
+        self.ring = config.ring.or(self.ring);
+        if let Some(wait) = config.wait_strategy {
+            self.memory_ring_settings.push(Box::new(move |builder| wait.apply(builder)));
+            self.stream_options = self.stream_options.clone().wait(wait);
+        }
+        if let Some(wanted) = config.huge_pages {
+            self.memory_ring_settings.push(Box::new(move |builder| {
+                builder.huge_pages(wanted);
+            }));
+        }
         match &config.cores {
             Some(config::Cores::Auto) => self.places.cores = Cores::Auto,
             Some(config::Cores::List(cores)) => self.places.cores = Cores::List(cores.0.clone()),
@@ -48,20 +57,6 @@ impl<M: MessageType> EngineBuilder<M> {
             }
         }
         Ok(())
-    }
-
-    /// Applies the ring's size, its wait strategy and its use of huge pages.
-    fn override_ring(&mut self, config: &EngineConfig) {
-        self.ring = config.ring.or(self.ring);
-        if let Some(wait) = config.wait_strategy {
-            self.memory_ring_settings.push(Box::new(move |builder| wait.apply(builder)));
-            self.stream_options = self.stream_options.clone().wait(wait);
-        }
-        if let Some(wanted) = config.huge_pages {
-            self.memory_ring_settings.push(Box::new(move |builder| {
-                builder.huge_pages(wanted);
-            }));
-        }
     }
 }
 

@@ -115,31 +115,6 @@ impl<M: MessageType> Durable<M> {
         Taken::Deferred
     }
 
-    /// Handles a message that the user has listed in `AgentOptions::give_up_on`. A new message becomes a dead
-    /// letter. In a replay, the message is only skipped, and the status says so.
-    #[inline]
-    fn skip_given_up(&self, sequence: Sequence, is_replay: bool) -> Result<Taken, Failure> {
-        if !is_replay {
-            // This kind of failure makes the supervisor dead-letter the message at once.
-            return Err(Failure::Event("skipped with `AgentOptions::give_up_on`".to_owned()));
-        }
-        let error = format!("the replay skipped message {sequence}, as requested by `give_up_on`");
-        self.setup.shared.progress.set_error(error);
-        Ok(Taken::Skipped)
-    }
-
-    /// A failure halts the agent.
-    #[inline]
-    fn decode(&mut self, event: &Event<'_>) -> Result<(), Failure> {
-        let sequence = event.sequence;
-        catch(|| (self.setup.codec.decode)(&mut self.message, event.payload())).map_err(|reason| {
-            Failure::Halt(format!(
-                "message {sequence} can't be decoded: {reason}; run a build that can decode it, or make it a \
-                 dead letter with `AgentOptions::give_up_on({sequence})`"
-            ))
-        })
-    }
-
     /// Lets the agent handle the decoded message for the first time, or retry it.
     #[inline]
     fn handle_new(&mut self, event: Event<'_>) -> Result<Taken, Failure> {
@@ -256,9 +231,20 @@ impl<M: MessageType> Task for Durable<M> {
         // to the user's dead-letter hook.
         self.is_decoded = false;
         if self.setup.settings.given_up.contains(&sequence) {
-            return self.skip_given_up(sequence, is_replay);
+            if !is_replay {
+                // This kind of failure makes the supervisor dead-letter the message at once.
+                return Err(Failure::Event("skipped with `AgentOptions::give_up_on`".to_owned()));
+            }
+            let error = format!("the replay skipped message {sequence}, as requested by `give_up_on`");
+            self.setup.shared.progress.set_error(error);
+            return Ok(Taken::Skipped);
         }
-        self.decode(&event)?;
+        catch(|| (self.setup.codec.decode)(&mut self.message, event.payload())).map_err(|reason| {
+            Failure::Halt(format!(
+                "message {sequence} can't be decoded: {reason}; run a build that can decode it, or make it a \
+                 dead letter with `AgentOptions::give_up_on({sequence})`"
+            ))
+        })?;
         self.is_decoded = true;
         if !self.setup.route.takes(sequence, &self.message) {
             return Ok(Taken::Skipped);
@@ -286,7 +272,7 @@ impl<M: MessageType> Task for Durable<M> {
     fn wake_within(&self) -> Option<Duration> {
         // While outputs wait in the outbox, the supervisor must wake up even if no event arrives, so that it
         // calls `begin`, which publishes them.
-        if self.setup.shared.outbox_len() > 0 { Some(OUTBOX_POLL_INTERVAL) } else { None }
+        (self.setup.shared.outbox_len() > 0).then_some(OUTBOX_POLL_INTERVAL)
     }
 
     fn must_store(&self) -> bool {

@@ -70,13 +70,6 @@ struct Queued<M> {
     due: Option<SystemTime>,
 }
 
-/// Returns the cause and the index in an output's id, `agent/NAME/CAUSE/INDEX`. `prefix` is `agent/NAME/`.
-/// Returns `None` for any other id.
-fn parse_output_id(id: &str, prefix: &str) -> Option<(Sequence, usize)> {
-    let (cause, index) = id.strip_prefix(prefix)?.split_once('/')?;
-    Some((cause.parse().ok()?, index.parse().ok()?))
-}
-
 impl<M: MessageType> Output<M> {
     pub(super) fn new(settings: &Settings<M>, publisher: TypedPublisher<M>, shared: Arc<Shared>) -> Self {
         Self {
@@ -109,9 +102,17 @@ impl<M: MessageType> Output<M> {
     /// Ends a failed attempt at a message, and records which outputs the retry must skip. Normally returns
     /// `Failure::Attempt`, which counts towards making the message a dead letter. Returns `Failure::Wait`,
     /// which is retried without limit, if publishing failed for a reason unrelated to the message.
-    pub(super) fn end_failed_attempt(&mut self, reason: String) -> Failure {
+    pub(super) fn end_failed_attempt(&mut self, mut reason: String) -> Failure {
         self.record_failed_outputs();
-        let reason = self.explain_full_outbox(reason);
+        if self.outbox.len() >= self.outbox_capacity {
+            let with_fix = format!(
+                "the ring and the agent's outbox of {} messages are full: raise `AgentOptions::outbox` or \
+                 `EngineBuilder::ring`",
+                self.outbox_capacity
+            );
+            // The handler's error usually quotes the error that `publish` has returned.
+            reason = reason.replace(&PublishError::Full.to_string(), &with_fix);
+        }
         if std::mem::take(&mut self.has_unrelated_error) {
             Failure::Wait(reason)
         } else {
@@ -135,21 +136,6 @@ impl<M: MessageType> Output<M> {
         }
         // Clear the cause, so that `publish` numbers the retry's outputs from 0 again.
         self.cause = NO_CAUSE;
-    }
-
-    /// Returns `reason`, the text of the handler's error, with advice added if a full outbox has caused the
-    /// error.
-    fn explain_full_outbox(&self, reason: String) -> String {
-        if self.outbox.len() < self.outbox_capacity {
-            return reason;
-        }
-        let with_fix = format!(
-            "the ring and the agent's outbox of {} messages are full: raise `AgentOptions::outbox` or \
-             `EngineBuilder::ring`",
-            self.outbox_capacity
-        );
-        // The handler's error usually quotes the error that `publish` has returned.
-        reason.replace(&PublishError::Full.to_string(), &with_fix)
     }
 
     /// Publishes an output, unless this is a replay or an earlier attempt has published it. If the ring is
@@ -195,8 +181,7 @@ impl<M: MessageType> Output<M> {
         due: Option<SystemTime>,
     ) -> Result<(), PublishError> {
         // Publish the queued messages first, so that the agent's messages keep their order.
-        let is_outbox_empty = self.flush_outbox()?;
-        if is_outbox_empty && self.try_publish(message, &root, due)? {
+        if self.flush_outbox()? && self.try_publish(message, &root, due)? {
             return Ok(());
         }
         if self.outbox.len() < self.outbox_capacity {
@@ -292,8 +277,7 @@ impl<M: MessageType> Output<M> {
 
     /// Flushes the outbox, and waits briefly. Returns true once every output is committed or lost.
     fn try_settle_outputs(&mut self) -> Result<bool, Failure> {
-        let is_outbox_empty = self.flush_outbox().map_err(|error| Failure::Wait(error.to_string()))?;
-        if !is_outbox_empty {
+        if !self.flush_outbox().map_err(|error| Failure::Wait(error.to_string()))? {
             std::thread::sleep(OUTBOX_POLL_INTERVAL);
             return Ok(false);
         }
@@ -310,7 +294,9 @@ impl<M: MessageType> Output<M> {
     /// Prepares a durable agent to start at `position`. An earlier run may already have handled messages
     /// beyond that point. So this finds their outputs in the journal, to avoid publishing them twice.
     pub(super) fn prepare_start(&mut self, stream: &StreamCore, position: Sequence) -> Result<(), Failure> {
-        if self.has_reported_loss() {
+        // `has_lost_outputs` can be set earlier, but `flush_and_await_commit` reports the loss only once no
+        // output is pending.
+        if self.has_lost_outputs && self.outbox.is_empty() && self.last_receipt.is_none() {
             self.has_lost_outputs = false;
             self.outputs_in_journal = None;
             self.cause = NO_CAUSE;
@@ -330,12 +316,6 @@ impl<M: MessageType> Output<M> {
             .map_err(|error| Failure::Wait(error.to_string()))?;
         self.outputs_in_journal = Some(found);
         Ok(())
-    }
-
-    /// Whether `flush_and_await_commit` has returned `Failure::Rewind`, because the journal has lost outputs.
-    fn has_reported_loss(&self) -> bool {
-        // `has_lost_outputs` can be set earlier. The loss is reported only once no output is pending.
-        self.has_lost_outputs && self.outbox.is_empty() && self.last_receipt.is_none()
     }
 
     /// Returns the cause and the index of each output in the journal whose cause is at or after `position`.
@@ -358,7 +338,8 @@ impl<M: MessageType> Output<M> {
             if let Some(event) = Event::decode(stored.sequence, stored.bytes)
                 && event.has_fields()
                 && let Some(id) = event.id()
-                && let Some((cause, index)) = parse_output_id(id, &prefix)
+                && let Some((cause, index)) = id.strip_prefix(&prefix).and_then(|rest| rest.split_once('/'))
+                && let (Ok(cause), Ok(index)) = (cause.parse::<Sequence>(), index.parse())
                 && cause >= position
             {
                 found.insert((cause, index));
@@ -377,14 +358,13 @@ impl<M: MessageType> Output<M> {
     /// Returns a publishing error unchanged. If the message being handled isn't to blame for the error, this
     /// sets `has_unrelated_error`, so that the failure doesn't use up one of the message's attempts.
     fn note_error(&mut self, error: PublishError) -> PublishError {
-        let is_unrelated_to_message = match error {
+        self.has_unrelated_error |= match error {
             PublishError::Unavailable { .. } | PublishError::IdUnknown { .. } | PublishError::Closed => true,
             // In an engine without a journal, the agent itself may be what keeps the ring full. Unlimited
             // retries might then never end, so the failure must count.
             PublishError::Full => !self.publisher.is_in_memory(),
             _ => false,
         };
-        self.has_unrelated_error |= is_unrelated_to_message;
         error
     }
 }

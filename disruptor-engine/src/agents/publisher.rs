@@ -199,8 +199,9 @@ impl<M: MessageType> TypedPublisher<M> {
     /// Publishes a message from outside the engine, and blocks until a slot is free.
     fn publish_in_lane(&mut self, message: M, envelope: Message<'_>) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        let may_skip_lanes = !lanes.are_required();
-        if may_skip_lanes && let Target::Durable(stream) = target {
+        if !lanes.are_required()
+            && let Target::Durable(stream) = target
+        {
             // The stream waits for room by itself.
             return stream.publish(&message, envelope);
         }
@@ -215,8 +216,10 @@ impl<M: MessageType> TypedPublisher<M> {
         envelope: Message<'_>,
     ) -> Result<Receipt, PublishError> {
         let Self { target, lanes, lane, .. } = self;
-        let may_skip_lanes = !lanes.are_required() && !lanes.is_closed();
-        if may_skip_lanes && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target {
+        if !lanes.are_required()
+            && !lanes.is_closed()
+            && let Target::Durable(StreamPublisher { publisher, codec, buffer }) = target
+        {
             let payload = (codec.encode)(buffer, &message).map_err(not_encoded)?;
             // The stream waits for room by itself.
             return publisher.publish_async(Message { payload, ..envelope }).await;

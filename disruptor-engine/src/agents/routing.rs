@@ -34,13 +34,9 @@ impl FirstUnclaimed {
     /// messages in order, so the worker that moves this counter past a message owns that message.
     fn try_claim(&self, sequence: Sequence) -> bool {
         // Relaxed: the message itself is passed through the ring or the stream.
-        let is_claimed = self.0.load(Ordering::Relaxed) > sequence;
-        if is_claimed {
-            return false;
-        }
-        // Relaxed: as above. The old value shows whether another worker has been faster since the load.
-        let first_unclaimed = self.0.fetch_max(sequence + 1, Ordering::Relaxed);
-        first_unclaimed <= sequence
+        // The old value from `fetch_max` shows whether another worker has been faster since the load.
+        self.0.load(Ordering::Relaxed) <= sequence
+            && self.0.fetch_max(sequence + 1, Ordering::Relaxed) <= sequence
     }
 }
 

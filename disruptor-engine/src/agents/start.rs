@@ -46,14 +46,6 @@ fn agent_error(agent: &str, problem: &str) -> Error {
     Error::Agent { agent: agent.to_owned(), problem: problem.to_owned() }
 }
 
-/// Fails if an agent uses the option `after`. Call this if the user has opened the stream: `after` orders the
-/// stream's consumers, and that order can be set only while opening a stream.
-fn refuse_option_after<M: MessageType>(agents: &[AgentOptions<M>]) -> Result<(), Error> {
-    let Some(agent) = agents.iter().find(|agent| !agent.settings.after.is_empty()) else { return Ok(()) };
-    let problem = "`after` needs an engine that opens its own stream; use `durable` instead of `on`";
-    Err(agent_error(&agent.settings.name, problem))
-}
-
 /// Returns the names of an agent's workers. Fails if the agent's name or its number of workers is invalid.
 fn worker_names<M: MessageType>(agent: &Settings<M>) -> Result<Vec<String>, Error> {
     let name = &agent.name;
@@ -130,7 +122,13 @@ impl<M: MessageType> EngineBuilder<M> {
         let stream = match log {
             Log::Directory(directory) => Options { order, ring, ..self.stream_options }.open(directory)?,
             Log::Open(stream) => {
-                refuse_option_after(&self.agents)?;
+                // `after` orders the stream's consumers, and that order can be set only while opening a
+                // stream.
+                if let Some(agent) = self.agents.iter().find(|agent| !agent.settings.after.is_empty()) {
+                    let problem =
+                        "`after` needs an engine that opens its own stream; use `durable` instead of `on`";
+                    return Err(agent_error(&agent.settings.name, problem));
+                }
                 stream
             }
         };

@@ -117,10 +117,8 @@ impl State {
         // `group::saved::load` works for any consumer, and not only for groups.
         let Some((next, bytes)) = group::saved::load(&self.core.consumers, named)? else { return Ok(None) };
         let committed = self.core.signal.committed();
-        let is_note = || named.position().is_none();
         // A state that is ahead of `committed` is damaged, unless it belongs to a group or is a note.
-        let may_be_ahead = || named.is_group() || is_note();
-        if next > committed && !may_be_ahead() {
+        if next > committed && !named.is_group() && named.position().is_some() {
             let reason = "it includes events that the stream hasn't committed";
             return Err(Error::Damaged { path: named.snapshot_path(), reason });
         }

@@ -146,10 +146,7 @@ impl Eq for Source {}
 
 /// Returns a problem if the table with the JSON pointer `table` sets a priority that doesn't exist.
 fn priority_problem(table: &str, priority: Option<u8>) -> Option<Problem> {
-    let priority = priority?;
-    if (1..=99).contains(&priority) {
-        return None;
-    }
+    let priority = priority.filter(|priority| !(1..=99).contains(priority))?;
     let problem = Problem::new(format!("there is no real-time priority {priority}"));
     Some(problem.at(format!("{table}/priority")).help("choose 1 to 99"))
 }

@@ -44,7 +44,7 @@ pub fn closest<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>)
     let max_distance = wanted.chars().count() / 3;
     let with_distance = |candidate: &'a str| (candidate, strsim::osa_distance(&wanted, &plain(candidate)));
     let (best, distance) = candidates.into_iter().map(with_distance).min_by_key(|(_, distance)| *distance)?;
-    if distance <= max_distance { Some(best) } else { None }
+    (distance <= max_distance).then_some(best)
 }
 
 /// Formats names as a list in backticks, with "and" before the last one.

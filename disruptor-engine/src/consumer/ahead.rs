@@ -16,8 +16,10 @@ impl Consumer {
     ///
     /// The consumer must have no name, no upstream consumer and no key filter.
     pub fn read_ahead(&mut self) {
-        let is_plain_consumer = self.named.is_none() && self.followed.is_none() && self.key_filter.is_none();
-        assert!(is_plain_consumer, "it reads all events");
+        assert!(
+            self.named.is_none() && self.followed.is_none() && self.key_filter.is_none(),
+            "it reads all events"
+        );
         self.reads_uncommitted = true;
         // This consumer needn't wait for a commit or for an upstream consumer, and has no position to store.
         self.may_use_fast_path = true;
@@ -70,13 +72,7 @@ impl Consumer {
             // end between the two, and those events would be missed.
             // Relaxed: `stop_requested` guards no other data.
             let is_over = self.core.signal.has_ended() || self.stop_requested.load(Ordering::Relaxed);
-            if is_ready(self.ends()) {
-                Some(true)
-            } else if is_over {
-                Some(false)
-            } else {
-                None
-            }
+            if is_ready(self.ends()) { Some(true) } else { is_over.then_some(false) }
         };
         // Poll for as long as the wait strategy wants to. Once it would park, block on the stream's signal.
         let mut polls = 0;

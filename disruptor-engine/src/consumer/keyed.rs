@@ -11,7 +11,6 @@ use super::Consumer;
 use crate::ConsumeError;
 use crate::envelope::Event;
 use crate::index::{Hit, HitReader};
-use crate::stream::batch::Batch;
 
 /// The key of a consumer, and the events that the index has found for it.
 #[derive(Debug, Default)]
@@ -84,7 +83,11 @@ impl Consumer {
             return Ok(false);
         }
         let stored = filter.reader.read(&self.core.tail(), &hit)?;
-        replace_with_one_event(&mut self.batch, hit.sequence, stored);
+        // Reuse the batch's memory, unless it is shared.
+        let mut reused = Arc::try_unwrap(std::mem::take(&mut self.batch)).unwrap_or_default();
+        reused.begin(hit.sequence);
+        reused.push(stored);
+        self.batch = Arc::new(reused);
         filter.hits.pop_front();
         self.next = hit.sequence;
         Ok(true)
@@ -94,28 +97,18 @@ impl Consumer {
     /// index up to `limit`, where that is useful. After `false`, the caller must check the event's key
     /// itself.
     fn search_index_if_useful(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
-        let Some(filter) = &self.key_filter else { return Ok(false) };
+        let Some(filter) = &mut self.key_filter else { return Ok(false) };
         if self.next < filter.searched_until {
             return Ok(true);
         }
         // Checking the keys of events in memory is faster than searching the index.
         // And an earlier search has shown that the index lacks the events below `unindexed_until`.
-        if self.has_next_in_memory() || self.next < filter.unindexed_until {
+        if self.batch.get(self.next).is_some()
+            || (self.is_live && self.core.batch_cache.find(self.next).is_some())
+            || self.next < filter.unindexed_until
+        {
             return Ok(false);
         }
-        self.look_up_hits(limit)
-    }
-
-    #[inline]
-    fn has_next_in_memory(&self) -> bool {
-        self.batch.get(self.next).is_some()
-            || (self.is_live && self.core.batch_cache.find(self.next).is_some())
-    }
-
-    /// Asks the index which events in `self.next..limit` may have the key, and stores them in `filter.hits`.
-    /// Returns false if the event `self.next` isn't indexed. Fails if that event was removed.
-    fn look_up_hits(&mut self, limit: Sequence) -> Result<bool, ConsumeError> {
-        let Some(filter) = &mut self.key_filter else { return Ok(false) };
         let lookup = self.core.find_hits(&filter.key, self.next..limit)?;
         let oldest_in_journal = lookup.indexed.start;
         // A replica's journal may still have events that the leader has let expire.
@@ -135,13 +128,4 @@ impl Consumer {
         self.file_reader = None;
         Ok(true)
     }
-}
-
-/// Replaces a batch by one with only this event. Reuses the batch's memory, unless it is shared.
-#[inline]
-fn replace_with_one_event(batch: &mut Arc<Batch>, sequence: Sequence, stored: &[u8]) {
-    let mut reused = Arc::try_unwrap(std::mem::take(batch)).unwrap_or_default();
-    reused.begin(sequence);
-    reused.push(stored);
-    *batch = Arc::new(reused);
 }

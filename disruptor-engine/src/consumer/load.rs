@@ -52,7 +52,13 @@ impl Consumer {
     fn load_from_files(&mut self) -> Result<(), ConsumeError> {
         let sequence = self.next;
         // Handle a read error only after the next two checks, which take precedence.
-        let read_result = self.read_batch_with_retry();
+        let mut read_result = self.read_batch();
+        if read_result.is_ok() && self.batch.get(sequence).is_none() {
+            // The event exists, so `file_reader` is outdated: the journal has failed and was reopened since
+            // this consumer opened the files. Drop the reader, so that `read_batch` opens the current files.
+            self.file_reader = None;
+            read_result = self.read_batch();
+        }
         if self.batch.get(sequence).is_some() {
             return Ok(());
         }
@@ -74,27 +80,6 @@ impl Consumer {
         Err(ConsumeError::Closed { sequence })
     }
 
-    /// Reads into `batch`. If the files end before the next event, opens them anew, and reads once more.
-    fn read_batch_with_retry(&mut self) -> Result<(), ConsumeError> {
-        self.read_batch()?;
-        if self.batch.get(self.next).is_some() {
-            return Ok(());
-        }
-        // The event exists, so `file_reader` is outdated: the journal has failed and was reopened since this
-        // consumer opened the files. Drop the reader, so that `read_batch` opens the current files.
-        self.file_reader = None;
-        self.read_batch()
-    }
-
-    /// Undoes `go_live`, if the consumer is so far behind that it reads from the files anyway. The stream
-    /// then needn't keep new batches in memory for this consumer.
-    fn stop_being_live_if_far_behind(&mut self) {
-        if self.is_live && self.readable_end() - self.next > self.core.options.ring as Sequence {
-            self.is_live = false;
-            self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
-        }
-    }
-
     fn open_files(&mut self) -> Result<(), ConsumeError> {
         if self.file_reader.as_ref().is_some_and(|reader| reader.next_sequence() == self.next) {
             return Ok(());
@@ -110,7 +95,12 @@ impl Consumer {
     }
 
     fn read_batch(&mut self) -> Result<(), ConsumeError> {
-        self.stop_being_live_if_far_behind();
+        // A consumer this far behind reads from the files anyway, so the stream needn't keep new batches in
+        // memory for it.
+        if self.is_live && self.readable_end() - self.next > self.core.options.ring as Sequence {
+            self.is_live = false;
+            self.core.live_consumers.fetch_sub(1, Ordering::Relaxed);
+        }
         self.open_files()?;
         let limit = self.readable_end();
         let reader = self.file_reader.as_mut().expect("just opened");

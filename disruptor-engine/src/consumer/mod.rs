@@ -194,7 +194,7 @@ impl Consumer {
     /// Returns a handle with which another thread can interrupt this consumer's wait.
     #[must_use]
     pub fn stopper(&self) -> Stopper {
-        Stopper::new(Arc::clone(&self.core), Arc::clone(&self.stop_requested))
+        Stopper { core: Arc::clone(&self.core), stops: Arc::clone(&self.stop_requested) }
     }
 
     /// Returns the sequence of the next event.
@@ -281,9 +281,8 @@ impl Consumer {
     /// That closure may block, and its result says whether an event has become readable.
     #[inline]
     fn take(&mut self, wait: impl Fn(&mut Self) -> bool) -> Result<Option<Event<'_>>, ConsumeError> {
-        let can_take_from_batch = self.may_use_fast_path
-            && self.batch.get(self.next).is_some_and(|stored| !Event::is_timer(stored));
-        if can_take_from_batch {
+        if self.may_use_fast_path && self.batch.get(self.next).is_some_and(|stored| !Event::is_timer(stored))
+        {
             self.next += 1;
         } else if !self.take_slowly(wait)? {
             return Ok(None);
@@ -383,23 +382,18 @@ impl Consumer {
     pub(crate) fn wait_result(&self, next: Sequence) -> Option<bool> {
         // Check for the end before reading the limit. In the other order, the stream could commit its last
         // events and end between the two checks, and this consumer would miss those events.
-        let ended = self.has_stream_ended();
-        if self.limit() > next {
-            return Some(true);
-        }
-        // Relaxed: the flag guards no other data.
-        if ended || self.stop_requested.load(Ordering::Relaxed) { Some(false) } else { None }
-    }
-
-    /// Whether the stream has stopped adding events for this consumer.
-    fn has_stream_ended(&self) -> bool {
-        if self.is_confirmer() {
+        let ended = if self.is_confirmer() {
             // The confirmer replicates events before they are committed. It gets no more once writing stops.
             self.core.has_stopped_writing()
         } else {
             // Other consumers can get more events until committing stops too.
             self.core.signal.has_ended()
+        };
+        if self.limit() > next {
+            return Some(true);
         }
+        // Relaxed: the flag guards no other data.
+        (ended || self.stop_requested.load(Ordering::Relaxed)).then_some(false)
     }
 
     /// Waits until the next event can be read. Returns false at the deadline, or if the consumer is stopped
@@ -417,7 +411,13 @@ impl Consumer {
         if has_event_to_check && self.receive_or_skip_next()? {
             return Ok(true);
         }
-        self.confirm_skipped(old_next)?;
+        // With `confirms_by_hand`, confirming is the user's job, but the user never sees skipped events.
+        // `done` confirms all earlier events too, so call it only if the user has confirmed those already.
+        if self.confirms_by_hand
+            && self.named.as_ref().is_some_and(|named| named.position() == Some(old_next))
+        {
+            self.done()?;
+        }
         Ok(false)
     }
 
@@ -442,37 +442,10 @@ impl Consumer {
     fn skips(&self, sequence: Sequence, stored: &[u8]) -> bool {
         Event::is_timer(stored)
             || self.key_filter.as_ref().is_some_and(|filter| !filter.matches(stored))
-            || self.is_withheld_by_earlier_stage(sequence)
-            || (self.confirms_by_hand && self.has_given_up(sequence))
-            || self.is_withheld_by_followed_consumer(sequence)
-    }
-
-    #[inline]
-    fn is_withheld_by_earlier_stage(&self, sequence: Sequence) -> bool {
-        self.named.as_ref().is_some_and(|named| named.withheld_by(sequence).is_some())
-    }
-
-    #[inline]
-    fn has_given_up(&self, sequence: Sequence) -> bool {
-        self.named.as_ref().is_some_and(|named| named.has_exception(sequence))
-    }
-
-    #[inline]
-    fn is_withheld_by_followed_consumer(&self, sequence: Sequence) -> bool {
-        let Some(followed) = &self.followed else { return false };
-        followed.withholds_from_followers(sequence)
-    }
-
-    /// Confirms the events from `first_skipped` on, which the consumer has just skipped. With
-    /// `confirms_by_hand`, confirming is the user's job, but the user never sees these events.
-    fn confirm_skipped(&mut self, first_skipped: Sequence) -> Result<(), ConsumeError> {
-        // `done` confirms all earlier events too, so call it only if the user has confirmed those already.
-        if self.confirms_by_hand
-            && self.named.as_ref().is_some_and(|named| named.position() == Some(first_skipped))
-        {
-            self.done()?;
-        }
-        Ok(())
+            || self.named.as_ref().is_some_and(|named| named.withheld_by(sequence).is_some())
+            || (self.confirms_by_hand
+                && self.named.as_ref().is_some_and(|named| named.has_exception(sequence)))
+            || self.followed.as_ref().is_some_and(|followed| followed.withholds_from_followers(sequence))
     }
 
     /// Returns the event that [`next`](Self::next) has returned last.

@@ -43,19 +43,13 @@ impl Consumer {
             // the events below `self.next`.
             self.core.announce_position(named, self.next);
         }
-        if self.is_store_due() {
+        if !self.confirms_by_hand
+            && self.next % EVENTS_PER_CLOCK_READ == 0
+            && self.position_stored_at.elapsed() >= self.core.options.position_interval
+        {
             self.store()?;
         }
         Ok(())
-    }
-
-    /// Whether it is time to store the position again. That is never the case if the user confirms manually.
-    #[inline]
-    fn is_store_due(&self) -> bool {
-        let may_read_clock = self.next % EVENTS_PER_CLOCK_READ == 0;
-        !self.confirms_by_hand
-            && may_read_clock
-            && self.position_stored_at.elapsed() >= self.core.options.position_interval
     }
 
     /// Stores the position now. The consumer also stores it once per

@@ -10,15 +10,11 @@ use crate::stream::StreamCore;
 /// events that are available, and otherwise `None`.
 #[derive(Clone, Debug)]
 pub struct Stopper {
-    core: Arc<StreamCore>,
-    stops: Arc<AtomicBool>,
+    pub(super) core: Arc<StreamCore>,
+    pub(super) stops: Arc<AtomicBool>,
 }
 
 impl Stopper {
-    pub(super) fn new(core: Arc<StreamCore>, stops: Arc<AtomicBool>) -> Self {
-        Self { core, stops }
-    }
-
     // All orderings here are Relaxed: the flag guards no other data, and `wake` orders it before the next
     // check.
 

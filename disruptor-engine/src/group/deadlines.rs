@@ -45,8 +45,7 @@ impl Deadlines {
             entry.remove();
             return;
         }
-        let is_mostly_stale = list.len() > 4 * *count + MAX_STALE_ENTRIES;
-        if is_mostly_stale {
+        if list.len() > 4 * *count + MAX_STALE_ENTRIES {
             list.retain(|sequence| deadline_of(*sequence) == Some(until));
             // An event that has left this deadline and come back is listed twice.
             list.sort_unstable();

@@ -286,24 +286,19 @@ impl Dispatcher {
         let replaced = self.open.insert(sequence, Entry { key, state });
         assert!(replaced.is_none(), "event {sequence} is open already");
         if let Some(hash) = key {
-            self.add_to_key(sequence, hash);
+            let key = self.keys.entry(hash).or_default();
+            if let Some(&first) = key.queue.front()
+                && sequence < first
+            {
+                // A retried event goes before `first`. Only a key's first event may be ready for delivery, so
+                // `first` must leave `ready`.
+                self.ready.remove(&first);
+            }
+            key.enqueue(sequence);
         }
         // A new event has no old phase. Use `Waiting`, because it has no count, deadline or lease to undo.
         let old_phase = Phase::Waiting;
         self.update_indexes(sequence, key, old_phase, Some(state.phase));
-    }
-
-    #[inline]
-    fn add_to_key(&mut self, sequence: Sequence, hash: u64) {
-        let key = self.keys.entry(hash).or_default();
-        if let Some(&first) = key.queue.front()
-            && sequence < first
-        {
-            // A retried event goes before `first`. Only a key's first event may be ready for delivery, so
-            // `first` must leave `ready`.
-            self.ready.remove(&first);
-        }
-        key.enqueue(sequence);
     }
 
     fn set_state(&mut self, sequence: Sequence, new: State) {
@@ -324,7 +319,15 @@ impl Dispatcher {
     #[inline(always)]
     fn update_indexes(&mut self, sequence: Sequence, key: Option<u64>, old: Phase, new: Option<Phase>) {
         self.tally.update(old, new);
-        self.update_deadline(sequence, old.deadline(), new.and_then(Phase::deadline));
+        let (old_deadline, new_deadline) = (old.deadline(), new.and_then(Phase::deadline));
+        if old_deadline != new_deadline {
+            if let Some(until) = old_deadline {
+                self.deadlines.decrement(until, |listed| deadline_of(&self.open, listed));
+            }
+            if let Some(until) = new_deadline {
+                self.deadlines.insert(until, sequence);
+            }
+        }
         if let Some(changes) = &mut self.changes {
             changes.record(sequence);
         }
@@ -335,19 +338,6 @@ impl Dispatcher {
             self.ready.insert(sequence);
         } else if old == Phase::Waiting {
             self.ready.remove(&sequence);
-        }
-    }
-
-    #[inline(always)]
-    fn update_deadline(&mut self, sequence: Sequence, old: Option<Millis>, new: Option<Millis>) {
-        if old == new {
-            return;
-        }
-        if let Some(until) = old {
-            self.deadlines.decrement(until, |listed| deadline_of(&self.open, listed));
-        }
-        if let Some(until) = new {
-            self.deadlines.insert(until, sequence);
         }
     }
 
@@ -484,41 +474,28 @@ impl Dispatcher {
             return false;
         }
         // A report that names no lease is assumed to come from the worker that has the event.
-        let worker_holds = |lease: u64| worker_lease.is_none() || worker_lease == Some(lease);
-        match state.phase {
-            Phase::Leased { lease, is_acked_late, .. } if worker_holds(lease) => {
-                self.report_within_lease(sequence, state, lease, is_acked_late, report);
-                true
-            }
+        let worker_holds = |lease| worker_lease.is_none_or(|own| own == lease);
+        match (state.phase, report) {
+            (Phase::Failed, _) => return false,
             // Another worker has the event by now, so only an ack counts.
-            Phase::Leased { .. } => {
-                matches!(report, Report::Ack) && self.acknowledge_late(sequence, key, state)
+            (Phase::Leased { lease, .. }, _) if !worker_holds(lease) => {
+                return matches!(report, Report::Ack) && self.acknowledge_late(sequence, key, state);
             }
-            Phase::Waiting | Phase::Delayed { .. } => self.report_after_lease(sequence, state, report),
-            Phase::Failed => false,
-        }
-    }
-
-    /// Applies the report of the worker that has the event.
-    #[inline]
-    fn report_within_lease(
-        &mut self,
-        sequence: Sequence,
-        state: State,
-        lease: u64,
-        is_acked_late: bool,
-        report: Report<'_>,
-    ) {
-        match report {
-            Report::Extend { until } => {
+            (Phase::Leased { lease, is_acked_late, .. }, Report::Extend { until }) => {
                 let phase = Phase::Leased { lease, until, is_acked_late };
                 self.set_state(sequence, State { phase, ..state });
             }
-            _ if is_acked_late => self.finish(sequence),
-            Report::Ack => self.acknowledge(sequence),
-            Report::Nack { now, delay, reason } => self.fail(sequence, state, now, delay, reason),
-            Report::Reject { reason } => self.give_up(sequence, state, reason.to_owned()),
+            (Phase::Leased { is_acked_late: true, .. }, _) => self.finish(sequence),
+            (Phase::Leased { .. }, Report::Nack { now, delay, reason }) => {
+                self.fail(sequence, state, now, delay, reason)
+            }
+            // No other worker has the event, so these count even if the lease has ended.
+            (_, Report::Ack) => self.acknowledge(sequence),
+            (_, Report::Reject { reason }) => self.give_up(sequence, state, reason.to_owned()),
+            // There is no lease left to extend or to give back.
+            (_, Report::Extend { .. } | Report::Nack { .. }) => return false,
         }
+        true
     }
 
     /// Applies an ack for an event that another worker has by now, and returns whether it was accepted.
@@ -538,18 +515,6 @@ impl Dispatcher {
         true
     }
 
-    /// Applies a report about an event whose lease has ended, and returns whether it was accepted.
-    fn report_after_lease(&mut self, sequence: Sequence, state: State, report: Report<'_>) -> bool {
-        match report {
-            // No other worker has the event, so an ack or a reject still counts.
-            Report::Ack => self.acknowledge(sequence),
-            Report::Reject { reason } => self.give_up(sequence, state, reason.to_owned()),
-            // There is no lease left to extend or to give back.
-            Report::Extend { .. } | Report::Nack { .. } => return false,
-        }
-        true
-    }
-
     fn acknowledge(&mut self, sequence: Sequence) {
         self.counts.acknowledged += 1;
         self.finish(sequence);
@@ -561,7 +526,7 @@ impl Dispatcher {
         let mut failures = state.failures;
         // A worker must handle the events of a key in order. So a failure doesn't count while an earlier
         // event of the key is unfinished: the worker couldn't have handled this event yet.
-        if !self.has_earlier_event_of_same_key(sequence) {
+        if self.open[&sequence].key.is_none_or(|hash| self.keys[&hash].queue[0] == sequence) {
             failures = failures.saturating_add(1);
             if failures >= self.attempts {
                 let reason = format!("attempt {failures} of {failures} failed: {reason}");
@@ -571,11 +536,6 @@ impl Dispatcher {
         let delay = delay.unwrap_or(backoff(failures));
         let phase = if delay == 0 { Phase::Waiting } else { Phase::Delayed { until: now + delay } };
         self.set_state(sequence, State { phase, failures, ..state });
-    }
-
-    fn has_earlier_event_of_same_key(&self, sequence: Sequence) -> bool {
-        let Some(hash) = self.open[&sequence].key else { return false };
-        self.keys[&hash].queue[0] != sequence
     }
 
     /// Marks an event as failed for good. The event stays open until its dead letter is written.

@@ -86,8 +86,9 @@ fn load(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError>
 /// Loads the batch with this event into `consumer.batch`. If the event lies shortly after the consumer's
 /// present batch, this reads the batches in between, which is cheaper than searching the journal.
 fn load_nearby(consumer: &mut Consumer, sequence: Sequence) -> Result<(), ConsumeError> {
-    while is_shortly_after(&consumer.batch, sequence) {
-        let next = consumer.batch.end();
+    while let next @ 1.. = consumer.batch.end()
+        && (next..next + MAX_GAP_EVENTS).contains(&sequence)
+    {
         if load(consumer, next).is_err() {
             // The error concerns a batch in between, and the wanted event might still be readable.
             break;
@@ -95,12 +96,6 @@ fn load_nearby(consumer: &mut Consumer, sequence: Sequence) -> Result<(), Consum
     }
     // This returns at once if the loop has reached the event. Otherwise it searches for the event.
     load(consumer, sequence)
-}
-
-fn is_shortly_after(batch: &Batch, sequence: Sequence) -> bool {
-    let end = batch.end();
-    let is_loaded = end > 0;
-    is_loaded && (end..end + MAX_GAP_EVENTS).contains(&sequence)
 }
 
 impl Events {
@@ -125,7 +120,12 @@ impl Events {
         if self.new_reader.batch.get(sequence).is_some() {
             return Ok(&self.new_reader.batch);
         }
-        let Some(end) = self.end_of_cached_batch(sequence) else { return self.load_new(sequence) };
+        let Some(end) = self.end_of_cached_batch(sequence) else {
+            load(&mut self.new_reader, sequence)?;
+            self.add_to_cache(Arc::clone(&self.new_reader.batch));
+            self.read_ahead();
+            return Ok(&self.new_reader.batch);
+        };
         // Move `new_reader` to this batch, so that the following events are found without a cache search.
         self.new_reader.batch = Arc::clone(&self.batches_by_end[&end]);
         self.new_reader.next = sequence;
@@ -139,29 +139,9 @@ impl Events {
         if self.new_reader.batch.get(sequence).is_some() {
             return Ok(&self.new_reader.batch);
         }
-        match self.end_of_cached_batch(sequence) {
-            Some(end) => Ok(&self.batches_by_end[&end]),
-            None => self.load_again(sequence),
+        if let Some(end) = self.end_of_cached_batch(sequence) {
+            return Ok(&self.batches_by_end[&end]);
         }
-    }
-
-    /// If a cached batch contains this event, returns the batch's end, which is its key in the cache.
-    #[inline]
-    fn end_of_cached_batch(&self, sequence: Sequence) -> Option<Sequence> {
-        let (end, batch) = self.batches_by_end.range(sequence + 1..).next()?;
-        if batch.first() <= sequence { Some(*end) } else { None }
-    }
-
-    #[inline]
-    fn load_new(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
-        load(&mut self.new_reader, sequence)?;
-        self.add_to_cache(Arc::clone(&self.new_reader.batch));
-        self.read_ahead();
-        Ok(&self.new_reader.batch)
-    }
-
-    #[inline]
-    fn load_again(&mut self, sequence: Sequence) -> Result<&Arc<Batch>, ConsumeError> {
         if let Err(error) = load_nearby(&mut self.rereader, sequence) {
             // A user can retry a dead letter even after retention has removed its event from the stream. In
             // that case, use the copy of the event that the dead letter contains.
@@ -174,6 +154,13 @@ impl Events {
         }
         self.add_to_cache(Arc::clone(&self.rereader.batch));
         Ok(&self.rereader.batch)
+    }
+
+    /// If a cached batch contains this event, returns the batch's end, which is its key in the cache.
+    #[inline]
+    fn end_of_cached_batch(&self, sequence: Sequence) -> Option<Sequence> {
+        let (end, batch) = self.batches_by_end.range(sequence + 1..).next()?;
+        (batch.first() <= sequence).then_some(*end)
     }
 
     /// Caches up to about `READ_AHEAD_BYTES` of the batches that follow the current batch of `new_reader`.
@@ -214,17 +201,9 @@ impl Events {
         if let Some(replaced) = self.batches_by_end.insert(batch.end(), batch) {
             self.cached_bytes -= replaced.held_bytes();
         }
-        self.trim_cache();
-    }
-
-    /// Drops batches until the cache is within its limit, and the memory for it is reserved.
-    fn trim_cache(&mut self) {
-        loop {
-            if self.cached_bytes <= MAX_CACHE_BYTES
-                && self.memory.try_resize(self.cached_bytes.next_multiple_of(RESERVATION_STEP_BYTES))
-            {
-                return;
-            }
+        while self.cached_bytes > MAX_CACHE_BYTES
+            || !self.memory.try_resize(self.cached_bytes.next_multiple_of(RESERVATION_STEP_BYTES))
+        {
             // Drop the newest batch, because the oldest events are delivered first.
             let Some((_, newest)) = self.batches_by_end.pop_last() else { return };
             self.cached_bytes -= newest.held_bytes();
@@ -242,8 +221,7 @@ impl Events {
         // Each reader also keeps its last batch in memory, but the memory budget counts only the cache. So
         // drop a reader's batch too, if it is large and all its events are finished.
         for consumer in [&mut self.new_reader, &mut self.rereader] {
-            let is_large = consumer.batch.held_bytes() > MAX_CACHE_BYTES / 8;
-            if is_large && consumer.batch.end() <= position {
+            if consumer.batch.held_bytes() > MAX_CACHE_BYTES / 8 && consumer.batch.end() <= position {
                 consumer.release_memory();
             }
         }

@@ -130,18 +130,6 @@ struct Pull {
     version_with_declined: Option<u64>,
 }
 
-impl Pull {
-    /// `declined` is from the last round.
-    fn wants_another_round(&self, declined: &Declined) -> bool {
-        if declined.has_stopped || self.taken.len() >= self.max {
-            return false;
-        }
-        // Each round reads only a limited number of events. If nothing is taken yet, the next round may still
-        // find something. If events were declined, the next round may find replacements.
-        self.taken.is_empty() || declined.has_events()
-    }
-}
-
 /// Asks `choose` about each offer in the order of their sequences, and adds those that the worker gets to
 /// `taken`. Returns the other offers, which are still leased. After a `Stop`, the remaining offers are
 /// declined without asking.
@@ -194,8 +182,7 @@ impl Group {
         let deadline = Instant::now().checked_add(timeout);
         loop {
             let pulled = self.pull(max)?;
-            let needs_no_wait = !pulled.is_empty() || max == 0;
-            if needs_no_wait || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            if !pulled.is_empty() || max == 0 || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 return Ok(pulled);
             }
             self.0.wait(deadline);
@@ -249,9 +236,15 @@ impl Group {
                 // persists.
                 Err(_) => break,
             };
-            let goes_on =
-                pull.wants_another_round(&declined) && self.is_ready() && began.elapsed() < MAX_PULL_TIME;
-            if !goes_on {
+            // Each round reads only a limited number of events. If nothing is taken yet, the next round may
+            // still find something. If events were declined, the next round may find replacements.
+            let may_find_more = pull.taken.is_empty() || declined.has_events();
+            if declined.has_stopped
+                || pull.taken.len() >= max
+                || !may_find_more
+                || !self.is_ready()
+                || began.elapsed() >= MAX_PULL_TIME
+            {
                 break;
             }
         }

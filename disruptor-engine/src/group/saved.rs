@@ -68,8 +68,7 @@ pub(crate) fn roll_back(consumers: &Consumers, group: &Named, end: Sequence) -> 
     }
     // Here, `state` either needs no change, or can't be decoded. If it is ahead of `end`, it does need a
     // change, so it must be undecodable.
-    let is_ahead_and_undecodable = saved_end > end;
-    if is_ahead_and_undecodable {
+    if saved_end > end {
         // Keep the bytes, and roll back only the sequence that is saved with them.
         group.save_snapshot(end, &state)?;
     }

@@ -62,9 +62,12 @@ impl Summary {
         let has_become_ready = figures.has_ready && !self.has_ready;
         let has_gained_room = figures.has_room && !self.has_room;
         let is_rewound = state.dispatcher.frontier < self.frontier;
-        let may_pull_now = has_become_ready || has_gained_room || is_rewound;
         // A worker sleeps until `next_due`, so it must learn of an earlier deadline.
-        may_pull_now || is_earlier(figures.next_due, self.next_due) || state.options != self.info.options
+        has_become_ready
+            || has_gained_room
+            || is_rewound
+            || is_earlier(figures.next_due, self.next_due)
+            || state.options != self.info.options
     }
 
     /// Brings the summary up to date with the state. A new version of the state clears the group's problem.
@@ -90,15 +93,6 @@ impl Summary {
 
     fn has_expired(&self) -> bool {
         self.next_due.is_some_and(|due| due <= Instant::now())
-    }
-
-    /// Whether `GroupState::refresh` must run even if no worker pulls.
-    fn needs_refresh(&self) -> bool {
-        // A group that was just loaded may have `pending` (leased) events. Only a refresh puts the deadlines
-        // of their leases into `next_due`.
-        let lacks_deadlines = self.info.pending > 0 && self.next_due.is_none();
-        // A `problem` may come from a failed refresh, which must be tried again.
-        self.has_expired() || lacks_deadlines || self.info.problem.is_some()
     }
 }
 
@@ -168,10 +162,11 @@ impl SavedFrontier {
     /// Returns how far `state` has read. `try_range_lease` needs the result to let a pull skip its save.
     fn of(state: &GroupState) -> Option<Self> {
         // The group follows an upstream consumer. Its pulls must always save, and `None` makes them do so.
-        if state.options.after.is_some() {
-            return None;
-        }
-        Some(Self { term: state.term.id, frontier: state.dispatcher.frontier })
+        state
+            .options
+            .after
+            .is_none()
+            .then_some(Self { term: state.term.id, frontier: state.dispatcher.frontier })
     }
 }
 
@@ -394,9 +389,8 @@ impl Shared {
         let events = range_if_new_without_keys(offers)?;
         // A crash may set the group back to `confirmed`, which must then accept the new lease. It does so
         // only if the lease is from the same term, and the events are near its frontier.
-        let is_same_term = lease::term_of(old_lease) == confirmed.term;
-        let is_near = events.end <= confirmed.frontier + MAX_UNSAVED_EVENTS;
-        if !is_same_term || !is_near {
+        if lease::term_of(old_lease) != confirmed.term || events.end > confirmed.frontier + MAX_UNSAVED_EVENTS
+        {
             return None;
         }
         // This fails if the range is too long for a lease.
@@ -431,7 +425,15 @@ impl Shared {
         if !self.begin_save() {
             return Ok(());
         }
-        let version = self.write_state().inspect_err(|error| self.end_failed_save(error))?;
+        let version = self.write_state().inspect_err(|error| {
+            // The disk may have the old or the new state. Drop the tracked changes, so that the next save
+            // writes the whole state.
+            lock(&self.state).dispatcher.changes = None;
+            self.end_save(None);
+            if matches!(error, GroupError::Stream(_)) {
+                lock(&self.summary).info.problem = Some(error.to_string());
+            }
+        })?;
         let must_store_position = self.end_save(Some(version));
         lock(&self.summary).info.problem = None;
         // The stored position tells retention which events to keep. It is updated only now and then.
@@ -439,17 +441,6 @@ impl Shared {
             self.store_position()?;
         }
         Ok(())
-    }
-
-    /// Ends this thread's turn to save after a failure. An error from the stream goes into `info.problem`.
-    fn end_failed_save(&self, error: &GroupError) {
-        // The disk may have the old or the new state. Drop the tracked changes, so that the next save writes
-        // the whole state.
-        lock(&self.state).dispatcher.changes = None;
-        self.end_save(None);
-        if matches!(error, GroupError::Stream(_)) {
-            lock(&self.summary).info.problem = Some(error.to_string());
-        }
     }
 
     /// Waits for this thread's turn to save. Returns true if the caller must now write the state, and then
@@ -540,7 +531,11 @@ impl Shared {
     /// and the position, and frees the buffers of an unused group.
     pub(super) fn maintain(&self) -> Result<(), GroupError> {
         let summary = lock(&self.summary);
-        let must_refresh = summary.needs_refresh();
+        // A group that was just loaded may have `pending` (leased) events. Only a refresh puts the deadlines
+        // of their leases into `next_due`.
+        let lacks_deadlines = summary.info.pending > 0 && summary.next_due.is_none();
+        // A `problem` may come from a failed refresh, which must be tried again.
+        let must_refresh = summary.has_expired() || lacks_deadlines || summary.info.problem.is_some();
         let last_change = summary.changed_at;
         drop(summary);
         if must_refresh {
@@ -551,31 +546,24 @@ impl Shared {
         }
         self.save()?;
         self.store_position()?;
-        let is_in_use = last_change.is_some_and(|time| time.elapsed() < RELEASE_TIMEOUT);
-        if !is_in_use {
+        if last_change.is_none_or(|time| time.elapsed() >= RELEASE_TIMEOUT) {
             // Since `last_change` was read, the refresh above or a worker may have changed the state. The
             // buffers then stay.
-            self.release_if_unchanged(last_change);
+            let mut state = lock(&self.state);
+            if lock(&self.summary).changed_at == last_change {
+                state.release_memory();
+                self.update_summary(&state);
+                // `None` tells `maintain` that there is nothing left to save or to free.
+                lock(&self.summary).changed_at = None;
+            }
         }
         Ok(())
-    }
-
-    /// Frees the group's buffers, unless the group has changed again since `last_change`.
-    fn release_if_unchanged(&self, last_change: Option<Instant>) {
-        let mut state = lock(&self.state);
-        if lock(&self.summary).changed_at == last_change {
-            state.release_memory();
-            self.update_summary(&state);
-            // `None` tells `maintain` that there is nothing left to save or to free.
-            lock(&self.summary).changed_at = None;
-        }
     }
 
     /// Makes all handles fail from now on, and waits for a save that is in progress.
     pub(super) fn disable_and_await_save(&self) {
         lock(&self.summary).is_removed = true;
-        let guard = self.save_ended.wait_while(lock(&self.saving), |saving| saving.is_busy);
-        drop(guard);
+        drop(self.save_ended.wait_while(lock(&self.saving), |saving| saving.is_busy));
         // Waiting workers must wake up to see that the group is gone.
         self.core.signal.wake_readers();
     }

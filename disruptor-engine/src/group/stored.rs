@@ -266,7 +266,7 @@ fn take_head(rest: &mut &[u8]) -> Option<(Head, u64)> {
         ack_wait: Duration::from_nanos(ack_wait),
         attempts: attempts.try_into().ok()?,
         max_pending: max_pending.try_into().ok()?,
-        after: if upstream_name.is_empty() { None } else { Some(upstream_name.to_owned()) },
+        after: (!upstream_name.is_empty()).then(|| upstream_name.to_owned()),
     };
     let [acknowledged, redeliveries, dead, filtered, skipped, expired, id, is_rerun, frontier] = take(rest)?;
     let term = LeaseTerm { id, is_rerun: is_rerun == 1 };
@@ -369,8 +369,7 @@ pub(super) fn rolled_back(bytes: &[u8], saved_end: Sequence, end: Sequence) -> O
     let sealed_before = head.sealed_terms.clone();
     // New events will get the sequences from `end` on. The leases handed out so far must not count for them.
     seal(&mut head.sealed_terms, head.term, end);
-    let has_lost_events = saved_end > end;
-    let needs_change = has_lost_events || head.sealed_terms != sealed_before;
+    let needs_change = saved_end > end || head.sealed_terms != sealed_before;
     needs_change.then(|| reencode(&head, open.into_iter(), time))
 }
 
@@ -426,11 +425,7 @@ fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     // The top bit is set in every byte but the last.
     let length = bytes.iter().take(MAX_BYTES).position(|byte| *byte < 0x80)? + 1;
     let encoded = bytes.split_off(..length)?;
-    let mut number = 0_u64;
-    for byte in encoded.iter().rev() {
-        number = (number << 7) | u64::from(byte & 0x7f);
-    }
-    Some(number)
+    Some(encoded.iter().rfold(0, |number, byte| (number << 7) | u64::from(byte & 0x7f)))
 }
 
 #[cfg(test)]

@@ -52,8 +52,7 @@ impl Alarms {
         state.last_number += 1;
         let key = (deadline, state.last_number);
         state.wakers.insert(key, waker);
-        let is_earliest = state.wakers.first_key_value().is_some_and(|(first, _)| *first == key);
-        if is_earliest {
+        if state.wakers.first_key_value().is_some_and(|(first, _)| *first == key) {
             // The alarm thread may be sleeping until a later deadline.
             self.0.changed.notify_one();
         }

@@ -145,8 +145,7 @@ impl IdlePolicy {
 impl Permit {
     /// Records that the stream no longer counts as waking, so that another stream may wake.
     pub(crate) fn finish_waking(&mut self) {
-        if self.is_waking {
-            self.is_waking = false;
+        if std::mem::take(&mut self.is_waking) {
             lock(&self.policy.0.admission).waking -= 1;
         }
     }
@@ -155,19 +154,20 @@ impl Permit {
     /// or too many streams are active.
     pub(crate) fn timeout(&self) -> Duration {
         let timeout = self.policy.timeout();
-        let goes_idle_early = lacks_queue_memory(&self.memory) || self.is_crowded();
-        if goes_idle_early { timeout.min(CROWDED_TIMEOUT) } else { timeout }
+        if lacks_queue_memory(&self.memory) || self.is_crowded() {
+            timeout.min(CROWDED_TIMEOUT)
+        } else {
+            timeout
+        }
     }
 
     /// Whether so many streams are active that this one should go idle early.
     fn is_crowded(&self) -> bool {
         let admission = lock(&self.policy.0.admission);
-        let is_over_half_of_limit = admission.active > admission.max_active / 2;
-        if self.gets_events_regularly {
-            // This stream would soon wake again. So it goes idle early only when the limit comes near.
-            return is_over_half_of_limit;
-        }
-        is_over_half_of_limit || admission.active > CROWD
+        // A stream that gets events regularly would soon wake again. So it goes idle early only when the
+        // limit comes near.
+        admission.active > admission.max_active / 2
+            || (!self.gets_events_regularly && admission.active > CROWD)
     }
 }
 

@@ -321,8 +321,9 @@ impl IndexReader {
     #[inline]
     fn record(&mut self, index: u32) -> io::Result<Record> {
         let page = index / PAGE_RECORDS;
-        let is_cached = self.cached_page == Some(page);
-        if !is_cached && let Err(error) = self.load_page(page) {
+        if self.cached_page != Some(page)
+            && let Err(error) = self.load_page(page)
+        {
             let _ = fs::remove_file(&self.path);
             return Err(error);
         }

@@ -106,15 +106,6 @@ fn frame_checksum(tail: &Tail, index_file: &IndexFile) -> Result<Option<u32>, Er
         .and_then(|segment| segment.frame_checksum(index_file.last_frame).ok()))
 }
 
-/// Whether the journal, whose oldest event is `first`, still has the events from which `index_file` was made.
-fn matches_journal(index_file: &IndexFile, tail: &Tail, first: Sequence) -> Result<bool, Error> {
-    let is_within_journal =
-        first <= index_file.first && index_file.first < index_file.end && index_file.end <= tail.durable();
-    // A journal only grows at its end. So if the file's last frame is unchanged, the file's earlier events
-    // are too.
-    Ok(is_within_journal && frame_checksum(tail, index_file)? == Some(index_file.frame_checksum))
-}
-
 /// Returns the files in `directory` that match the journal, and removes the others. A file that can't be
 /// read is skipped, and stays.
 fn read_files(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<IndexFile>, Error> {
@@ -123,7 +114,11 @@ fn read_files(directory: &Path, tail: &Tail, first: Sequence) -> Result<Vec<Inde
         let Ok(file_if_intact) = IndexFile::read_head(&path) else { continue };
         if let Some(index_file) = file_if_intact
             && index_file.path(directory) == path
-            && matches_journal(&index_file, tail, first)?
+            && (first..index_file.end).contains(&index_file.first)
+            && index_file.end <= tail.durable()
+            // A journal only grows at its end. So if the file's last frame is unchanged, its earlier events
+            // are too.
+            && frame_checksum(tail, &index_file)? == Some(index_file.frame_checksum)
         {
             files.push(index_file);
         } else {
@@ -219,9 +214,8 @@ impl Index {
         let held = self.buffered_entries.capacity() * size_of::<Entry>()
             + self.buffered_blocks.capacity() * size_of::<Block>();
         self.reservation.resize(held);
-        let has_filled_gap = self.end() == gap_end;
         // Once the gap is filled, `flush` also puts the files after the gap back into use.
-        if self.is_full() || has_filled_gap {
+        if self.is_full() || self.end() == gap_end {
             return Ok(self.flush(tail));
         }
         Ok(Ok(()))
@@ -256,7 +250,13 @@ impl Index {
     fn end_segment_and_add(&mut self, tail: &Tail, event: &[u8], location: EventLocation) -> io::Result<()> {
         // A file belongs to one segment, so the buffer must be written first.
         self.flush(tail)?;
-        self.merge_newest_segment()?;
+        if let Some(last) = self.files.last() {
+            let count =
+                self.files.iter().rev().take_while(|index_file| index_file.segment == last.segment).count();
+            if count > 1 {
+                self.merge_newest_files(count)?;
+            }
+        }
         self.add(event, location);
         Ok(())
     }
@@ -268,37 +268,30 @@ impl Index {
     #[inline]
     fn add(&mut self, event: &[u8], location: EventLocation) {
         let relative_sequence = (self.buffer.end - self.buffer.first) as u32;
-        self.index_key(event, relative_sequence, location.offset);
-        self.index_time(event, relative_sequence, location.frame);
-        self.buffer.end += 1;
-        self.buffer.segment = location.segment;
-        self.buffer.last_frame = location.frame;
-    }
-
-    /// Adds an entry for lookups by key, if the event has a key. `relative_sequence` counts from the buffer's
-    /// first event, and `offset` is the event's byte offset in its journal segment.
-    #[inline]
-    fn index_key(&mut self, event: &[u8], relative_sequence: u32, offset: u32) {
-        let Some(key) = Event::key_of(event) else { return };
-        // An entry has room for only half of the hash. Collisions are harmless, because lookups compare the
-        // key in the event.
-        let hash = hash(key) as u32;
-        let length = event.len() as u32;
-        let checksum = checksum(event);
-        self.buffered_entries.push(Entry { hash, relative_sequence, offset, length, checksum });
-    }
-
-    /// Indexes the event for lookups by time. `frame_offset` is the offset of its frame in the segment.
-    #[inline]
-    fn index_time(&mut self, event: &[u8], relative_sequence: u32, frame_offset: u32) {
+        if let Some(key) = Event::key_of(event) {
+            self.buffered_entries.push(Entry {
+                // An entry has room for only half of the hash. Collisions are harmless, because lookups
+                // compare the key in the event.
+                hash: hash(key) as u32,
+                relative_sequence,
+                offset: location.offset,
+                length: event.len() as u32,
+                checksum: checksum(event),
+            });
+        }
         // `max_time` is a running maximum over the whole buffer. So the blocks are sorted by `max_time`, even
         // if the events' times are out of order.
         let max_time = self.buffer.max_time.max(Event::time_of(event).unwrap_or(0));
         self.buffer.max_time = max_time;
         match self.buffered_blocks.last_mut() {
-            Some(block) if frame_offset - block.frame_offset < BLOCK_BYTES => block.max_time = max_time,
-            _ => self.buffered_blocks.push(Block { relative_sequence, frame_offset, max_time }),
+            Some(block) if location.frame - block.frame_offset < BLOCK_BYTES => block.max_time = max_time,
+            _ => {
+                self.buffered_blocks.push(Block { relative_sequence, frame_offset: location.frame, max_time })
+            }
         }
+        self.buffer.end += 1;
+        self.buffer.segment = location.segment;
+        self.buffer.last_frame = location.frame;
     }
 
     /// Writes the buffer as a file, before the index is dropped. A buffer with at most one block isn't
@@ -375,13 +368,6 @@ impl Index {
             self.merge_newest_files(count)?;
         }
         Ok(())
-    }
-
-    fn merge_newest_segment(&mut self) -> io::Result<()> {
-        let Some(last) = self.files.last() else { return Ok(()) };
-        let count =
-            self.files.iter().rev().take_while(|index_file| index_file.segment == last.segment).count();
-        if count > 1 { self.merge_newest_files(count) } else { Ok(()) }
     }
 
     /// Replaces the newest `count` files with one.

@@ -67,8 +67,7 @@ impl KeySearch {
 
     fn scan_file(&mut self, index_file: &IndexFile, directory: &Path) -> io::Result<()> {
         let range = self.range_within(index_file);
-        let has_enough = self.hits.len() == self.max_hits;
-        if range.is_empty() || has_enough || index_file.entry_count == 0 {
+        if range.is_empty() || self.hits.len() == self.max_hits || index_file.entry_count == 0 {
             return Ok(());
         }
         let mut reader = index_file.open(directory)?;
@@ -171,7 +170,13 @@ impl HitReader {
         if self.segment.as_ref().is_none_or(|segment| segment.number() != hit.segment) {
             self.segment = tail.open_segment(hit.segment)?;
         }
-        if !self.read_from_segment(&hit.entry) {
+        self.bytes.resize(hit.entry.length as usize, 0);
+        if self
+            .segment
+            .as_ref()
+            .is_none_or(|segment| segment.read_at(&mut self.bytes, hit.entry.offset).is_err())
+            || checksum(&self.bytes) != hit.entry.checksum
+        {
             // The direct read has failed, for example because the event was removed or is damaged. Read it by
             // its sequence instead, which returns either the event or the exact error.
             let sequence = hit.sequence;
@@ -180,14 +185,6 @@ impl HitReader {
             self.bytes = event.bytes.to_vec();
         }
         Ok(&self.bytes)
-    }
-
-    /// Reads an entry's event from the open segment into `bytes`. Returns false if the segment is missing,
-    /// the read fails, or the checksum is wrong.
-    fn read_from_segment(&mut self, entry: &Entry) -> bool {
-        self.bytes.resize(entry.length as usize, 0);
-        let Some(segment) = &self.segment else { return false };
-        segment.read_at(&mut self.bytes, entry.offset).is_ok() && checksum(&self.bytes) == entry.checksum
     }
 
     pub(crate) fn held_bytes(&self) -> usize {

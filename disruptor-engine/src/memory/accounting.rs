@@ -262,9 +262,7 @@ impl Accounting {
             _ => self.total - self.used(purpose),
         };
         let left_by_other_purposes = self.limit.saturating_sub(taken_by_other_purposes);
-        let guarantee = self.limit / GUARANTEE_DIVISOR;
-        let within_share = left_by_other_purposes.min(self.share(purpose));
-        within_share.max(guarantee)
+        left_by_other_purposes.min(self.share(purpose)).max(self.limit / GUARANTEE_DIVISOR)
     }
 
     /// Counts a resize, whether or not it fits. If it frees memory, this grants the waiters that then fit.

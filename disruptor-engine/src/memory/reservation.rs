@@ -116,20 +116,6 @@ struct Growth<'a> {
     ticket: Option<u64>,
 }
 
-impl Growth<'_> {
-    /// Asks the budget for the new size, or checks on an earlier request. Returns `None` if the size is
-    /// granted. Otherwise returns the request's ticket in the queue, and the grant will wake `waker`.
-    fn ask_budget(&self, waker: &Waker) -> Option<u64> {
-        let resize = self.reservation.change_to(self.new_bytes);
-        let ticket = self.reservation.account.budget.change_if_limited(|accounting| match self.ticket {
-            None => accounting.grant_or_queue(resize, waker),
-            Some(ticket) => accounting.update_waker(resize.purpose, ticket, waker).then_some(ticket),
-        });
-        // The outer `None` means that the budget is unlimited, which also counts as a grant.
-        ticket.flatten()
-    }
-}
-
 impl Future for Growth<'_> {
     type Output = ();
 
@@ -141,7 +127,19 @@ impl Future for Growth<'_> {
             return Poll::Ready(());
         }
         // A ticket is the request's place in the budget's queue, while the request has to wait.
-        self.ticket = self.ask_budget(context.waker());
+        // An unlimited budget grants everything.
+        let resize = self.reservation.change_to(new_bytes);
+        self.ticket = self
+            .reservation
+            .account
+            .budget
+            .change_if_limited(|accounting| match self.ticket {
+                None => accounting.grant_or_queue(resize, context.waker()),
+                Some(ticket) => {
+                    accounting.update_waker(resize.purpose, ticket, context.waker()).then_some(ticket)
+                }
+            })
+            .flatten();
         if self.ticket.is_some() {
             return Poll::Pending;
         }
@@ -159,8 +157,7 @@ impl Drop for Growth<'_> {
         let Reservation { account, purpose, .. } = &*self.reservation;
         let was_queued = account.budget.change_if_limited(|accounting| accounting.cancel(*purpose, ticket));
         // If `cancel` hasn't found the request in the queue, the budget must have granted it.
-        let was_granted = was_queued == Some(false);
-        if was_granted {
+        if was_queued == Some(false) {
             // The budget granted the request after the last poll, and counts the new size. Record that size
             // in the reservation too, or dropping the reservation would release too little.
             self.reservation.bytes = self.new_bytes;

@@ -84,25 +84,15 @@ impl Consumers {
         };
         let mut by_name = ByName::new();
         if let Some(order) = order {
-            empty.open_ordered(order, &mut by_name)?;
+            for (name, upstream_names) in order::read(order)? {
+                check_name(&name)?;
+                // The order lists each consumer after its upstream consumers, so those are open already.
+                let upstream = upstream_names.iter().map(|upstream| Arc::clone(&by_name[upstream])).collect();
+                by_name.insert(name.clone(), Arc::new(empty.open_named(&name, upstream)?));
+            }
         }
         let ordered = by_name.keys().cloned().collect();
-        empty.open_remaining(&mut by_name)?;
-        Ok(Self { by_name: RwLock::new(by_name), ordered, ..empty })
-    }
-
-    fn open_ordered(&self, order: &str, by_name: &mut ByName) -> Result<(), Error> {
-        for (name, upstream_names) in order::read(order)? {
-            check_name(&name)?;
-            // The order lists each consumer after its upstream consumers, so those are open already.
-            let upstream = upstream_names.iter().map(|upstream| Arc::clone(&by_name[upstream])).collect();
-            by_name.insert(name.clone(), Arc::new(self.open_named(&name, upstream)?));
-        }
-        Ok(())
-    }
-
-    fn open_remaining(&self, by_name: &mut ByName) -> Result<(), Error> {
-        let directory = &self.directory;
+        let directory = &empty.directory;
         for entry in fs::read_dir(directory).map_err(Error::io("list", directory))? {
             let entry = entry.map_err(Error::io("list", directory))?;
             // Ignore entries whose names no consumer can have.
@@ -110,10 +100,10 @@ impl Consumers {
                 && check_name(&name).is_ok()
                 && !by_name.contains_key(&name)
             {
-                by_name.insert(name.clone(), Arc::new(self.open_named(&name, Vec::new())?));
+                by_name.insert(name.clone(), Arc::new(empty.open_named(&name, Vec::new())?));
             }
         }
-        Ok(())
+        Ok(Self { by_name: RwLock::new(by_name), ordered, ..empty })
     }
 
     fn open_named(&self, name: &str, upstream: Vec<Arc<Named>>) -> Result<Named, Error> {
@@ -186,10 +176,7 @@ impl Consumers {
 
     /// Stores the positions that have moved. The first failure ends the attempt.
     pub(crate) fn store_moved(&self) -> Result<(), Error> {
-        for consumer in self.all() {
-            consumer.store_if_moved()?;
-        }
-        Ok(())
+        self.all().iter().try_for_each(|consumer| consumer.store_if_moved())
     }
 
     /// Closes the files of all consumers until their next write.
@@ -233,8 +220,7 @@ impl Consumers {
         by_name.values().any(|consumer| {
             // Relaxed: a new limit takes effect at one of the next batches.
             let max_lag = consumer.max_lag.load(Ordering::Relaxed);
-            let has_limit = max_lag < Sequence::MAX;
-            has_limit && next - consumer.position().unwrap_or(0) > max_lag
+            max_lag < Sequence::MAX && next - consumer.position().unwrap_or(0) > max_lag
         })
     }
 
@@ -300,8 +286,7 @@ impl Consumers {
         let removal = self.fence.guard(|| remove_directory(&removed.directory));
         // `remove_directory` can fail after it has renamed the directory. Forget the consumer in that case
         // too, because a consumer without files would count as damaged.
-        let is_gone = removal.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists);
-        if is_gone {
+        if removal.is_ok() || removed.directory.try_exists().is_ok_and(|exists| !exists) {
             // Another thread may still hold this consumer, and must find no saved state. For a consumer
             // group, `alternating` refers to the files of that state.
             *alternating = None;

@@ -57,9 +57,13 @@ impl Counts {
         let (numbers, checksum) = bytes.as_chunks();
         let numbers: [[u8; 8]; 6] = numbers.try_into().ok()?;
         let [passed, filtered, rejected, dead, expired, uncounted] = numbers.map(u64::from_le_bytes);
-        if checksum != crc32c::crc32c(numbers.as_flattened()).to_le_bytes() {
-            return None;
-        }
-        Some(Self { passed, filtered, rejected, dead, expired, uncounted })
+        (checksum == crc32c::crc32c(numbers.as_flattened()).to_le_bytes()).then_some(Self {
+            passed,
+            filtered,
+            rejected,
+            dead,
+            expired,
+            uncounted,
+        })
     }
 }

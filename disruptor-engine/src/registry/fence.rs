@@ -120,8 +120,7 @@ impl Fence {
         }
         // The stream is closed, so another owner may have opened it, and replaced the token in the file.
         let Ok(locked) = Locked::open(&self.path, &mut File::options()) else { return Err(Error::Fenced) };
-        let is_still_owner = locked.token().is_some_and(|stored| access.token == Some(stored));
-        if !is_still_owner {
+        if locked.token().is_none_or(|stored| access.token != Some(stored)) {
             return Err(Error::Fenced);
         }
         // The file stays locked during the write, so that a new owner waits for it.

@@ -56,8 +56,7 @@ impl LazyFile {
         if let Err(error) = files::replace(&self.path, contents) {
             // If the path still has the old inode, the error came before the rename. Otherwise the rename may
             // have happened without being durable, so a power failure may leave the old or the new contents.
-            let is_untouched = old_inode.is_some() && self.inode() == old_inode;
-            if !is_untouched {
+            if old_inode.is_none() || self.inode() != old_inode {
                 self.forget_old_file();
                 self.is_in_doubt = true;
             }

@@ -148,42 +148,30 @@ impl ConsumerFiles {
             // `POSITION` is created before `OUTCOMES`. So if `OUTCOMES` exists, `POSITION` has been lost.
             return self.get(OUTCOMES).map(|_| lost(directory, POSITION, "is missing"));
         };
-        if let Some(flaw) = self.find_flaw_in_outcomes(directory, position) {
-            return Some(flaw);
+        // The record of the last exception below the position has reached the disk, so the file must be
+        // readable up to there. A crash may have torn later records.
+        if let Some(last) = record::last_exception(position) {
+            let Some(records) = self.get(OUTCOMES) else {
+                return Some(lost(directory, OUTCOMES, "is missing"));
+            };
+            if outcome::is_damaged_up_to(records, last) {
+                return Some(lost(directory, OUTCOMES, "is damaged"));
+            }
         }
         if let Err(error) = files::check_not_lost(&directory.join(SNAPSHOT)) {
             return Some(Flaw::State(error));
         }
-        if let Some(flaw) = self.find_flaw_in_alternating(directory) {
-            return Some(flaw);
+        let copies = SLOTS.map(|name| self.get(name).unwrap_or_default());
+        if let Some(damaged) = alternating::find_damaged(copies) {
+            let path = directory.join(SLOTS[damaged]);
+            return Some(if alternating::is_intact(copies[1 - damaged]) {
+                // At most the last save is lost.
+                Flaw::Torn(path)
+            } else {
+                Flaw::State(Error::Damaged { path, reason: "its checksum is wrong" })
+            });
         }
         record::has_lost_a_record(position).then(|| Flaw::Torn(directory.join(POSITION)))
-    }
-
-    /// Returns a flaw if `OUTCOMES`, the file that lists rejected and dead-lettered events, has lost records.
-    fn find_flaw_in_outcomes(&self, directory: &Path, position_file: &[u8]) -> Option<Flaw> {
-        // The record of the last exception below the position has reached the disk, so the file must be
-        // readable up to there. A crash may have torn later records.
-        let last_exception = record::last_exception(position_file)?;
-        let reason = match self.get(OUTCOMES) {
-            None => "is missing",
-            Some(records) if outcome::is_damaged_up_to(records, last_exception) => "is damaged",
-            Some(_) => return None,
-        };
-        Some(lost(directory, OUTCOMES, reason))
-    }
-
-    fn find_flaw_in_alternating(&self, directory: &Path) -> Option<Flaw> {
-        let copies = SLOTS.map(|name| self.get(name).unwrap_or_default());
-        let damaged_index = alternating::find_damaged(copies)?;
-        let path = directory.join(SLOTS[damaged_index]);
-        let other_copy = copies[1 - damaged_index];
-        if alternating::is_intact(other_copy) {
-            // At most the last save is lost.
-            Some(Flaw::Torn(path))
-        } else {
-            Some(Flaw::State(Error::Damaged { path, reason: "its checksum is wrong" }))
-        }
     }
 }
 

@@ -85,15 +85,21 @@ impl Named {
         };
         let exceptions = Exceptions::open(&directory.join(OUTCOMES), last_exception, memory)?;
         let has_alternating = name.starts_with(GROUP_PREFIX) || name.starts_with(CHANGES_PREFIX);
-        let alternating = if has_alternating { Some(AlternatingFiles::open(&directory)?) } else { None };
+        let alternating = has_alternating.then(|| AlternatingFiles::open(&directory)).transpose()?;
         let state_end = read_state_end(&directory, alternating.as_ref())?;
-        let creation_may_be_unfinished = !is_new && position.is_none() && state_end.is_none();
-        if creation_may_be_unfinished {
+        if !is_new && position.is_none() && state_end.is_none() {
             // The process that created the consumer may have crashed before it synced the consumer's
             // directory. Sync it now, so that the names of its files survive a power failure.
             files::sync_parent(&directory.join(POSITION)).map_err(Error::io("sync", &directory))?;
         }
-        let upstream = all_upstream(&direct_upstream);
+        let mut upstream: Vec<Arc<Named>> = Vec::new();
+        for direct in &direct_upstream {
+            for consumer in std::iter::once(direct).chain(&direct.upstream) {
+                if !upstream.iter().any(|listed| Arc::ptr_eq(listed, consumer)) {
+                    upstream.push(Arc::clone(consumer));
+                }
+            }
+        }
         Ok(Self {
             name: name.to_owned(),
             directory,
@@ -140,7 +146,7 @@ impl Named {
         // Acquire: pairs with the Release in `move_to`, so this thread sees which events below the position
         // were rejected or dead-lettered.
         let position = self.position.load(Ordering::Acquire);
-        if position > NOT_STARTED { Some(position) } else { None }
+        (position > NOT_STARTED).then_some(position)
     }
 
     pub(crate) fn move_to(&self, position: Sequence) {
@@ -254,13 +260,10 @@ impl Named {
     pub(crate) fn store_if_moved(&self) -> Result<(), Error> {
         let position = self.position();
         // Relaxed: the value only decides whether to write.
-        let has_moved =
-            position.is_some_and(|position| position != self.stored_position.load(Ordering::Relaxed));
-        if has_moved {
+        if position.is_some_and(|position| position != self.stored_position.load(Ordering::Relaxed)) {
             return self.store();
         }
-        let handled_end = position.unwrap_or(0);
-        self.fence.guard(|| lock(&self.exceptions).sync(handled_end))
+        self.fence.guard(|| lock(&self.exceptions).sync(position.unwrap_or(0)))
     }
 
     /// Closes the consumer's files until the next write.
@@ -280,7 +283,7 @@ impl Named {
         // Relaxed: this value guards no other data. The state is read from a file, which also stores the
         // state's sequence.
         let next = self.state_end.load(Ordering::Relaxed);
-        if next == NO_STATE { None } else { Some(next) }
+        (next != NO_STATE).then_some(next)
     }
 
     /// Whether the saved state includes events from `end` on. A state that turns out to be damaged doesn't
@@ -362,18 +365,14 @@ impl Named {
 
     fn read_snapshot(&self) -> Result<Option<(Sequence, Vec<u8>)>, Error> {
         if self.is_part_of_group()
-            && let Some(contents) = self.read_alternating()?
+            && let Some(contents) =
+                lock(&self.alternating).as_ref().map_or(Ok(None), AlternatingFiles::read)?
         {
             return split_snapshot(self.snapshot_path(), contents);
         }
         // A group with empty alternating files gets here too, because a replica that ran release 63fbeac may
         // have stored the group's state in `snapshot`.
         load_snapshot(self.snapshot_path())
-    }
-
-    /// Returns what was last saved to the alternating files, or `None` if they are empty or were removed.
-    fn read_alternating(&self) -> Result<Option<Vec<u8>>, Error> {
-        lock(&self.alternating).as_ref().map_or(Ok(None), AlternatingFiles::read)
     }
 
     pub(crate) fn is_group(&self) -> bool {
@@ -547,19 +546,6 @@ fn read_state_end(
         files::add_witness(&path);
     }
     Ok(next)
-}
-
-/// Returns these consumers and all their upstream consumers, each of them once.
-fn all_upstream(direct_upstream: &[Arc<Named>]) -> Vec<Arc<Named>> {
-    let mut upstream: Vec<Arc<Named>> = Vec::new();
-    for direct in direct_upstream {
-        for consumer in std::iter::once(direct).chain(&direct.upstream) {
-            if !upstream.iter().any(|listed| Arc::ptr_eq(listed, consumer)) {
-                upstream.push(Arc::clone(consumer));
-            }
-        }
-    }
-    upstream
 }
 
 pub(super) fn load_snapshot(path: PathBuf) -> Result<Option<(Sequence, Vec<u8>)>, Error> {

@@ -113,8 +113,7 @@ impl Exceptions {
             held_bytes: 0,
             reservation: account.empty(Use::Outcomes),
         };
-        let has_records_after_pinned = last.is_some() && last != pinned;
-        if has_records_after_pinned {
+        if last.is_some() && last != pinned {
             // These records may exist only in the OS's cache. Writing them again makes sure that they reach
             // the disk.
             // Any `Some` makes the next `sync` rewrite the file. If that fails, as on a full disk, positions
@@ -261,7 +260,9 @@ impl Exceptions {
                 self.add(sequence, outcome)?;
             }
         }
-        Ok(decode_counts(records))
+        Ok(unframe(&mut records)
+            .filter(|frame| frame.kind == COUNTS)
+            .and_then(|frame| Counts::decode(frame.payload)))
     }
 
     /// Makes the outcomes below this position durable. This must happen before the position is stored.
@@ -380,14 +381,6 @@ fn decode(bytes: &mut &[u8]) -> Option<(Sequence, Outcome)> {
     };
     *bytes = rest;
     Some((sequence, outcome))
-}
-
-/// Returns the counts in the first record, if it is intact and holds counts.
-fn decode_counts(mut records: &[u8]) -> Option<Counts> {
-    match unframe(&mut records) {
-        Some(Frame { kind: COUNTS, payload, .. }) => Counts::decode(payload),
-        _ => None,
-    }
 }
 
 #[cfg(test)]

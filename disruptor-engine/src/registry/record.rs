@@ -148,8 +148,7 @@ fn newest_counts(bytes: &[u8], counter: u64, position: Sequence) -> Counts {
     // Releases up to 63fbeac don't store counts. If one of them wrote the newer block, the older block may
     // still have the last counts that were stored.
     let read = |offset| Counts::decode(bytes.get(offset..offset + Counts::BYTES)?).filter(fits);
-    let in_other_block = || read(counts_offset(counter + 1));
-    read(counts_offset(counter)).or_else(in_other_block).unwrap_or_default()
+    read(counts_offset(counter)).or_else(|| read(counts_offset(counter + 1))).unwrap_or_default()
 }
 
 /// Returns the sequence of the last rejected or dead-lettered event below the position, as stored with the
@@ -231,8 +230,7 @@ fn decode(bytes: &[u8; 24]) -> Option<Decoded> {
     let mut fields = Fields(bytes);
     let (counter, sequence) = (fields.u64()?, fields.i64()?);
     let is_intact = fields.u32()? == crc32c::crc32c(&bytes[..16]);
-    let was_written = counter > 0;
-    (is_intact && was_written).then_some(Decoded { counter, sequence })
+    (is_intact && counter > 0).then_some(Decoded { counter, sequence })
 }
 
 #[cfg(test)]

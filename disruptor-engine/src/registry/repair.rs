@@ -89,8 +89,7 @@ impl Consumers {
             return Err(error);
         }
         let Some(Damage { path, .. }) = flaw.damage() else { return Ok(()) };
-        let is_copy_of_group_state = SLOTS.iter().any(|slot| path.ends_with(slot));
-        if is_copy_of_group_state {
+        if SLOTS.iter().any(|slot| path.ends_with(slot)) {
             named.repair_alternating()?;
         } else {
             named.rewrite_position_and_outcomes()?;

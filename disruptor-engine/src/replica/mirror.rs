@@ -229,9 +229,8 @@ fn progress_of(named: &Named, slowest_position: Sequence) -> Option<Progress> {
     let (first_event, no_event_limit, no_byte_limit) = (0, Sequence::MAX, usize::MAX);
     // This first export only measures the outcomes. It stops just beyond `MAX_OUTCOME_BYTES`.
     let (sample, _) = named.export_progress(first_event, no_event_limit, MAX_OUTCOME_BYTES)?;
-    let are_too_large = sample.len() > MAX_OUTCOME_BYTES;
     // Every consumer has passed the events below `slowest_position`, so their outcomes can be left out.
-    let from = if are_too_large { slowest_position } else { first_event };
+    let from = if sample.len() > MAX_OUTCOME_BYTES { slowest_position } else { first_event };
     let (outcomes, position) = named.export_progress(from, no_event_limit, no_byte_limit)?;
     Some(Progress { consumer: named.name.clone(), from, position, outcomes })
 }

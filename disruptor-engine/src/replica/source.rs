@@ -193,8 +193,7 @@ impl Source {
         let core = &self.consumer.core;
         // A new source starts at the oldest retained event. Its position may then equal `next` before it has
         // committed anything. So check `committed` too.
-        let is_done_already = core.signal.committed() >= next && confirmer.position() == Some(next);
-        if is_done_already {
+        if core.signal.committed() >= next && confirmer.position() == Some(next) {
             return Ok(());
         }
         // Write the position to its file before `announce_position` commits and acknowledges the events.
@@ -255,8 +254,7 @@ impl Source {
         }
         // If the consumer was rewound, report the empty range `end..end`. The replicas then move the consumer
         // back to `end` too.
-        let was_rewound = position < reported;
-        was_rewound.then_some(end)
+        (position < reported).then_some(end)
     }
 
     /// Makes [`progress`](Self::progress) resume from the positions that the replicas have. For a consumer
@@ -337,21 +335,13 @@ impl Source {
         // could then get the old full state with the new changes. So read the note first. `all` sorts a group
         // before its note, so go backwards.
         let backwards = self.consumer.core.consumers.all().into_iter().rev();
-        let mut states = self.read_new_states(backwards)?;
-        // Restore the order, because a replica must get the full state before the changes that build on it.
-        states.reverse();
-        Ok(states)
-    }
-
-    /// Reads the states that these consumers have saved since the last report, and marks them as reported.
-    fn read_new_states(
-        &mut self,
-        consumers: impl Iterator<Item = Arc<Named>>,
-    ) -> Result<Vec<SavedState>, Error> {
         let mut states = Vec::new();
         let mut saves = Vec::new();
-        for named in consumers {
-            let Some(save) = self.unreported_save(&named) else { continue };
+        for named in backwards {
+            let save = SaveId::latest(&named);
+            if named.state_end().is_none() || self.reported_saves.get(&named.name) == Some(&save) {
+                continue;
+            }
             if let Some(state) = saved_state(&named)? {
                 states.push(state);
             }
@@ -363,15 +353,9 @@ impl Source {
         }
         // Mark the states as reported only now, because after an error the caller gets none of them.
         self.reported_saves.extend(saves);
+        // Restore the order, because a replica must get the full state before the changes that build on it.
+        states.reverse();
         Ok(states)
-    }
-
-    /// Returns a consumer's latest save, or `None` if it has no state or that save is reported already.
-    fn unreported_save(&self, named: &Arc<Named>) -> Option<SaveId> {
-        let save = SaveId::latest(named);
-        let has_state = named.state_end().is_some();
-        let is_reported = self.reported_saves.get(&named.name) == Some(&save);
-        (has_state && !is_reported).then_some(save)
     }
 
     /// Returns the pending timers whose events retention has removed, each with its event's sequence.

@@ -87,8 +87,7 @@ impl Replica {
     /// Appends a part of a batch, and remembers the ids of its events. The ids are added for each part, and
     /// not after the whole batch, because this part may be stored although a later one fails.
     fn write_part(&self, queue: &Queue, part: Encoded<'_>) -> Result<(), PublishError> {
-        let may_have_ids = part.iter().any(Event::is_timer_or_has_id);
-        if !may_have_ids {
+        if !part.iter().any(Event::is_timer_or_has_id) {
             self.enqueue(queue, part)?;
             return Ok(());
         }

@@ -130,8 +130,7 @@ impl Batch {
             last.end = last.end.max(events.end);
             return;
         }
-        let has_several_events = events.end - events.start > 1;
-        if has_several_events {
+        if events.end - events.start > 1 {
             self.joined.push(events);
         }
     }

@@ -79,9 +79,8 @@ impl Batches {
 
     /// Reserves the memory of the batches, and evicts the oldest ones until the rest fit into the budget.
     fn fit_into_budget(&mut self) {
-        while self.may_evict_for_budget() {
-            let wanted = self.bytes_to_reserve();
-            if self.reservation.try_resize(wanted) {
+        while self.list.len() > 1 || self.event_bytes > MIN_KEPT_BYTES {
+            if self.reservation.try_resize(self.bytes_to_reserve()) {
                 return;
             }
             // The budget is exhausted. Evict a batch, and also shrink the reservation. Otherwise this cache
@@ -92,13 +91,7 @@ impl Batches {
         }
         // At most one small batch is left. It stays even if the budget has no room, so that live consumers
         // needn't read each new event from disk. `resize` may exceed the budget.
-        let wanted = self.bytes_to_reserve();
-        self.reservation.resize(wanted);
-    }
-
-    /// Whether the oldest batch may be evicted to fit the memory budget. A single small batch always stays.
-    fn may_evict_for_budget(&self) -> bool {
-        self.list.len() > 1 || self.event_bytes > MIN_KEPT_BYTES
+        self.reservation.resize(self.bytes_to_reserve());
     }
 
     fn bytes_to_reserve(&self) -> usize {

@@ -59,18 +59,14 @@ impl StreamCore {
         drop(commit_lock);
         self.signal.wake_readers();
         // Without a write-ahead log, a consumer that replicates the stream may still commit some events.
-        if !self.has_write_ahead_log() {
-            self.wait_for_last_commits();
+        if !self.has_write_ahead_log()
+            && let Some(confirmer) = &self.confirmer
+        {
+            // A confirmer that has stopped reading commits nothing more.
+            self.signal
+                .wait_until(None, || self.signal.committed() >= self.synced() || !confirmer.is_running());
         }
         self.signal.end();
-    }
-
-    /// Waits until the confirmer, if any, has committed all synced events or has stopped reading.
-    fn wait_for_last_commits(&self) {
-        let Some(confirmer) = &self.confirmer else { return };
-        // A confirmer that has stopped reading commits nothing more.
-        let is_commit_final = || self.signal.committed() >= self.synced() || !confirmer.is_running();
-        self.signal.wait_until(None, is_commit_final);
     }
 
     /// Announces that every event below this sequence is on the disk.

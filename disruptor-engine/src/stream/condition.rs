@@ -84,24 +84,19 @@ impl<'a> Check<'a> {
         // `in_flight` lacks the keys of events from before the tracking. Such an event may have any key, so a
         // condition with a key must wait until the event is committed.
         let has_untracked = committed < end_of_untracked(&queue, tracked_from);
-        // This is the stream's last committed event. If there is a key, `narrow_to_key` replaces the value.
+        // This is the stream's last committed event. If there is a key, the lookup below replaces the value.
         let actual_last = (committed > 0).then(|| committed - 1);
         // Build the `Check` first, so that dropping it undoes `register_check` if the lookup fails.
         let mut check =
             Self { core, queue, condition, committed, actual_last, first_retained: 0, has_untracked };
         if let Some(key) = condition.key {
-            check.narrow_to_key(key)?;
+            let count = 1;
+            let found = core.find_last_of_key(key, committed, count);
+            let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
+            check.actual_last = found.sequence;
+            check.first_retained = found.first_retained;
         }
         Ok(check)
-    }
-
-    fn narrow_to_key(&mut self, key: &str) -> Result<(), PublishError> {
-        let count = 1;
-        let found = self.core.find_last_of_key(key, self.committed, count);
-        let found = found.map_err(|error| PublishError::Unavailable { reason: error.to_string() })?;
-        self.actual_last = found.sequence;
-        self.first_retained = found.first_retained;
-        Ok(())
     }
 
     /// Adapts the condition for the retry of a request. `last_stored` is the last of the request's events
@@ -114,7 +109,11 @@ impl<'a> Check<'a> {
 
     /// Checks that the condition holds for the committed events.
     fn compare_with_committed(&self) -> Result<(), PublishError> {
-        if self.expects_uncommitted() {
+        if self
+            .condition
+            .last
+            .is_some_and(|last| (self.committed..self.queue.next_sequence()).contains(&last))
+        {
             // The event that the condition expects wasn't committed yet when the check began. `Full` makes
             // the caller repeat the check.
             return Err(PublishError::Full);
@@ -126,12 +125,6 @@ impl<'a> Check<'a> {
             return Err(PublishError::Conflict { actual: self.actual_last });
         }
         Ok(())
-    }
-
-    /// Whether the event that the condition expects is published, but wasn't committed when the check began.
-    fn expects_uncommitted(&self) -> bool {
-        let Some(expected) = self.condition.last else { return false };
-        (self.committed..self.queue.next_sequence()).contains(&expected)
     }
 
     /// Whether the condition can't be checked, because retention may have removed the key's last event.

@@ -87,19 +87,6 @@ pub(super) struct Activity {
 }
 
 impl Activity {
-    /// Starts tracking a stream that has just woken, and whose next sequence is `first`.
-    fn after_waking(permit: Permit, woken_for: WokenFor, first: Sequence) -> Self {
-        let now = Instant::now();
-        Self {
-            permit,
-            woken_for,
-            next_at_waking: first,
-            next_at_last_check: first,
-            quiet_since: now,
-            waking_ends: Some(now + WAKING_TIME),
-        }
-    }
-
     pub(super) fn finish_waking(&mut self) {
         self.waking_ends = None;
         self.permit.finish_waking();
@@ -108,8 +95,7 @@ impl Activity {
     /// Returns how long the stream must be without an event before it goes idle.
     fn timeout(&self) -> Duration {
         let usual = self.permit.timeout();
-        let has_had_event_since_waking = self.next_at_last_check != self.next_at_waking;
-        if has_had_event_since_waking {
+        if self.next_at_last_check != self.next_at_waking {
             return usual;
         }
         if self.woken_for == WokenFor::Publisher {
@@ -213,10 +199,9 @@ impl StreamCore {
 
     /// Whether the stream has a reason to stay active even without new events. `next` is its next sequence.
     fn has_work_ahead(&self, next: Sequence, activity: &Activity) -> bool {
-        let has_unwritten_events = self.written() != next;
         // Only the writer notices that the disk has room again.
         let lacks_room = self.unwritten.as_ref().is_some_and(|unwritten| unwritten.lacks_room());
-        if has_unwritten_events || lacks_room || self.consumers.any_exceeds_max_lag(next) {
+        if self.written() != next || lacks_room || self.consumers.any_exceeds_max_lag(next) {
             return true;
         }
         // A publisher can ask retention to hold recent events for some time. Nothing would wake an idle
@@ -234,8 +219,7 @@ impl StreamCore {
         let mut state = self.state();
         let State::Open(queue) = &*state else { return false };
         // The stream has one reference itself, and each `hold_active` adds another.
-        let is_held_active = Arc::strong_count(&self.idleness.holds) > 1;
-        if is_held_active || !queue.close_at(next) {
+        if Arc::strong_count(&self.idleness.holds) > 1 || !queue.close_at(next) {
             return false;
         }
         *state = State::Suspending(Arc::clone(queue));
@@ -357,11 +341,18 @@ impl StreamCore {
     ) {
         let first = journal.next_sequence();
         let opened = journal.reopen().map(|journal| self.open_queue(journal, epoch));
-        let activity = Activity::after_waking(permit, woken_for, first);
+        let now = Instant::now();
+        let activity = Activity {
+            permit,
+            woken_for,
+            next_at_waking: first,
+            next_at_last_check: first,
+            quiet_since: now,
+            waking_ends: Some(now + WAKING_TIME),
+        };
         // If `reopen` has failed, `supervise_writer` recovers as after any other failure of the writer.
         let writer = opened.map_err(|error| error.to_string());
-        let suspended_journal = None;
-        self.supervise_writer(writer, epoch, Some(activity), suspended_journal);
+        self.supervise_writer(writer, epoch, Some(activity), None);
     }
 
     /// Makes a blocked publisher wait while the stream is going idle, idle or waking, but for at most

@@ -131,10 +131,8 @@ impl KnownEvent {
     /// Checks that a retried event is the same as this stored one, or returns `KeyReused`. `digest` is the
     /// retried event's hash, and `next` says what follows that event in its request.
     fn check_same(&self, digest: u64, next: Next) -> Result<(), PublishError> {
-        let is_next_unknown = self.next == Next::Unknown || next == Next::Unknown;
-        let agrees_on_next = is_next_unknown || self.next == next;
-        let is_same = self.digest == digest && agrees_on_next;
-        if !is_same {
+        let agrees_on_next = self.next == Next::Unknown || next == Next::Unknown || self.next == next;
+        if self.digest != digest || !agrees_on_next {
             return Err(PublishError::KeyReused { sequence: self.sequence });
         }
         Ok(())
@@ -280,8 +278,8 @@ impl Ids {
     pub(super) fn plain_with_prefix(&self, prefix: &str, sequences: Range<Sequence>) -> Vec<PlainId> {
         let mut ids = Vec::new();
         for (sequence, id) in &self.expiry_queue {
-            let is_wanted = id.starts_with(prefix) && sequences.contains(sequence);
-            if is_wanted
+            if id.starts_with(prefix)
+                && sequences.contains(sequence)
                 && let Some(entry) = self.keys.get(id)
                 && entry.origin == Origin::Plain
             {
@@ -326,7 +324,12 @@ impl Ids {
         digests: &[u64],
     ) -> Result<StoredPrefix, PublishError> {
         let Some(last_index) = digests.len().checked_sub(1) else {
-            self.check_empty_request(key)?;
+            // If the call starts the request from the beginning, a retry would repeat the stored events.
+            if let Some(entry) = self.find_request(key.key)
+                && key.position() == Position::FIRST
+            {
+                return Err(PublishError::KeyReused { sequence: entry.first().sequence });
+            }
             return Ok(StoredPrefix { events: 0, last: None });
         };
         let prefix = self.stored_prefix(key, digests)?;
@@ -337,17 +340,6 @@ impl Ids {
             self.record_what_follows(last_event);
         }
         Ok(prefix)
-    }
-
-    /// Checks a publish call that has no events. Returns `KeyReused` if the call can't be a retry.
-    fn check_empty_request(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
-        match self.find_request(key.key) {
-            // The call starts the request from the beginning, so a retry would repeat the stored events.
-            Some(entry) if key.position() == Position::FIRST => {
-                Err(PublishError::KeyReused { sequence: entry.first().sequence })
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Returns how many of a request's events are stored already. `digests` has a hash of each event. Fails
@@ -387,10 +379,13 @@ impl Ids {
         earlier: &EarlierAttempts<'_>,
         event_key: IdempotencyKey<'_>,
     ) -> Result<(), PublishError> {
-        if earlier.legacy_part.is_some() {
-            // Release 63fbeac has stored this event's part of the request. If it has also stored the next
-            // part, this event's part is complete, and can't grow.
-            self.check_no_later_legacy_part(event_key)?;
+        // If release 63fbeac has stored this event's part of the request and also the next part, this event's
+        // part is complete, and can't grow.
+        if earlier.legacy_part.is_some()
+            && let Some(next) =
+                self.find_legacy_part(event_key.key, event_key.part.and_then(|part| part.checked_add(1)))
+        {
+            return Err(PublishError::KeyReused { sequence: next.first().sequence });
         }
         let Some(entry) = earlier.entry else { return Ok(()) };
         entry.check_can_add_at(event_key.position())
@@ -409,16 +404,6 @@ impl Ids {
     fn find_legacy_part(&self, key: &str, part: Option<u32>) -> Option<&Entry> {
         let part = part?;
         self.keys.get(format!("{key}-{part}").as_str()).filter(|entry| entry.origin == Origin::Plain)
-    }
-
-    /// Returns `KeyReused` if release 63fbeac has stored the part of the request that follows `key.part`.
-    /// In that case `key.part` is complete, so a true retry would add no event to it.
-    fn check_no_later_legacy_part(&self, key: IdempotencyKey<'_>) -> Result<(), PublishError> {
-        let next_part = key.part.and_then(|part| part.checked_add(1));
-        match self.find_legacy_part(key.key, next_part) {
-            Some(next) => Err(PublishError::KeyReused { sequence: next.first().sequence }),
-            None => Ok(()),
-        }
     }
 
     /// Records what follows `event`, if it is the last event of its key and was stored with `Next::Unknown`.
@@ -497,7 +482,9 @@ impl Ids {
     #[inline]
     fn continue_legacy_request(&mut self, id: &str, event: KnownEvent, has_time_of_previous: bool) -> Origin {
         let Some((key, index @ 1..)) = split_number(id, '/') else { return Origin::Plain };
-        let Some(previous) = self.last_of_plain_id(key) else { return Origin::Plain };
+        let Some(Entry { origin: Origin::Plain, last: previous, .. }) = self.keys.get_mut(key) else {
+            return Origin::Plain;
+        };
         if previous.position != Position::in_first_part(index - 1) {
             return Origin::Plain;
         }
@@ -509,11 +496,6 @@ impl Ids {
         }
         self.extend(key, [KnownEvent { position: Position::in_first_part(index), ..event }]);
         if is_in_same_batch { Origin::PlainInBatch } else { Origin::Plain }
-    }
-
-    #[inline]
-    fn last_of_plain_id(&mut self, id: &str) -> Option<&mut KnownEvent> {
-        Some(&mut self.keys.get_mut(id).filter(|entry| entry.origin == Origin::Plain)?.last)
     }
 
     /// Adds a key with its first events, which replace any events that the key had. Also evicts expired keys.
@@ -592,8 +574,7 @@ impl Ids {
     }
 
     fn evict_below(&mut self, end: Sequence) {
-        while self.expiry_queue.front().is_some_and(|(oldest, _)| *oldest < end) {
-            let (queued_sequence, key) = self.expiry_queue.pop_front().expect("there is one");
+        while let Some((queued_sequence, key)) = self.expiry_queue.pop_front_if(|(oldest, _)| *oldest < end) {
             self.key_bytes -= key.len();
             self.evict(key, queued_sequence);
         }

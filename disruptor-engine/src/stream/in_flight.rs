@@ -93,9 +93,7 @@ impl Records {
     /// Drops the records of the events below `committed`, except those that a running check still needs.
     fn forget_below(&mut self, committed: Sequence) {
         let needed = self.checks.iter().copied().fold(committed, Sequence::min);
-        while self.published.front().is_some_and(|event| event.end <= needed) {
-            self.published.pop_front();
-        }
+        while self.published.pop_front_if(|event| event.end <= needed).is_some() {}
     }
 
     /// Keeps the keys of all events from the sequence `committed` on until [`end_check`](Self::end_check),

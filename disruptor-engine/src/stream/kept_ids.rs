@@ -126,8 +126,7 @@ impl StreamCore {
 
     /// Returns the prefix of the ids to save, or `None` if there is none, or if events never expire.
     fn prefix_to_save(&self) -> Option<&'static str> {
-        let events_can_expire = self.retention_period().is_some();
-        if events_can_expire { self.options.kept_id_prefix } else { None }
+        self.retention_period().and(self.options.kept_id_prefix)
     }
 
     /// Returns the oldest event whose id must outlive it.

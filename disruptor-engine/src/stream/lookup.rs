@@ -153,8 +153,7 @@ impl StreamCore {
             match self.extend_index_and_pause(target) {
                 Ok(Progress::Behind | Progress::OvertakenByRetention) => {}
                 Ok(Progress::Complete) => {
-                    let new_events = indexable_end() - target;
-                    if new_events <= MAX_LAG_EVENTS {
+                    if indexable_end() - target <= MAX_LAG_EVENTS {
                         break;
                     }
                     target = indexable_end();
@@ -265,7 +264,14 @@ impl StreamCore {
             *loaded = None;
             return Ok(Progress::Failed);
         }
-        let extended = self.consumers.fence.guard(|| self.load_and_extend_index(loaded, tail, target));
+        let extended = self.consumers.fence.guard(|| {
+            let index = self.load_index(loaded, tail)?;
+            // The outer error comes from the journal, and the inner one from writing the index.
+            if index.end() < target && index.extend(tail, target)?.is_err() {
+                return Ok(Progress::Failed);
+            }
+            Ok(if index.end() < target { Progress::Behind } else { Progress::Complete })
+        });
         let progress = match extended {
             Ok(progress) => progress,
             Err(Error::Journal(Gone { .. })) => Progress::OvertakenByRetention,
@@ -278,20 +284,6 @@ impl StreamCore {
             *loaded = None;
         }
         Ok(progress)
-    }
-
-    fn load_and_extend_index(
-        &self,
-        loaded: &mut Option<Box<Index>>,
-        tail: &Tail,
-        target: Sequence,
-    ) -> Result<Progress, Error> {
-        let index = self.load_index(loaded, tail)?;
-        // The outer error comes from the journal, and the inner one from writing the index.
-        if index.end() < target && index.extend(tail, target)?.is_err() {
-            return Ok(Progress::Failed);
-        }
-        Ok(if index.end() < target { Progress::Behind } else { Progress::Complete })
     }
 
     /// Indexes the events below `target`, and returns what `find` finds in the index. If `is_final` is given,
@@ -343,8 +335,7 @@ impl StreamCore {
             *loaded = None;
             return Ok(Attempt::Failed);
         };
-        let is_done = is_complete || is_final.is_some_and(|is_final| is_final(&found));
-        if !is_done {
+        if !is_complete && is_final.is_none_or(|is_final| !is_final(&found)) {
             return Ok(Attempt::Unfinished);
         }
         let first = index.first();
@@ -427,8 +418,7 @@ impl StreamCore {
             for hit in &hits {
                 search.move_past(hit.sequence, reader.read(tail, hit)?);
             }
-            let has_no_more_hits = hits.len() < max_hits;
-            if search.still_wanted == 0 || has_no_more_hits {
+            if search.still_wanted == 0 || hits.len() < max_hits {
                 return Ok(LastOfKey { sequence: search.oldest_found, first_retained });
             }
         }
@@ -454,8 +444,7 @@ impl StreamCore {
         // The index divides the events into blocks. It only finds the first block that has an event at or
         // after `time`. The loop below finds the event itself.
         let find_block = |index: &Index| index.find_time(time);
-        let has_found_block = Option::is_some;
-        let Lookup { found: block, indexed } = self.look_up(end, &find_block, Some(has_found_block))?;
+        let Lookup { found: block, indexed } = self.look_up(end, &find_block, Some(Option::is_some))?;
         let mut events = match block {
             Some(block) => self.tail().follow_near(block.first, block.segment, block.frame)?,
             // No indexed event is late enough, so scan the events that the index doesn't cover, if any.

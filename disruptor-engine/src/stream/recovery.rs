@@ -15,7 +15,6 @@
 //! read, nobody knows which events are stored. They are then in doubt, and aren't reported as lost.
 
 use std::ops::ControlFlow;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -92,8 +91,7 @@ impl StreamCore {
             Some(journal) => {
                 // No event was published, so none is lost. But `record_loss` must be called for every
                 // failure, so give it the sequence after the last event.
-                let failed_epoch = epoch - 1;
-                self.signal.record_loss(failed_epoch, self.synced());
+                self.signal.record_loss(epoch - 1, self.synced());
                 Recovery::Open(journal)
             }
             // Read the journal before the first pause, so that the waiting publishers learn at once whether
@@ -175,7 +173,11 @@ impl StreamCore {
     fn reopen_and_record_loss(&self, next_epoch: usize) -> Result<Suspended, Error> {
         let failed_epoch = next_epoch - 1;
         let path = self.directory.join("journal");
-        let journal = self.open_unless_missing(&path)?;
+        // Check first, because opening a missing journal would create an empty one. If the check itself
+        // fails, try to open the journal anyway.
+        let journal =
+            path.try_exists().unwrap_or(true).then(|| open_suspended(&self.options, &self.directory));
+        let journal = journal.transpose().map_err(|error| self.record_if_damage(error))?;
         // If the stream has a write-ahead log, such as Raft's, that log keeps its events when the journal
         // fails. Only the events from `write_ahead_end` on are then lost.
         let write_ahead_end = self.unwritten.as_ref().map(Unwritten::end);
@@ -199,16 +201,6 @@ impl StreamCore {
         // The next queue will reuse the lost sequences, so the loss must be recorded before that queue opens.
         self.signal.record_loss(failed_epoch, first_lost);
         Ok(journal)
-    }
-
-    /// Opens the stream's journal, which is at `path`, without a writer. Returns `None` if it is missing.
-    fn open_unless_missing(&self, path: &Path) -> Result<Option<Suspended>, Error> {
-        // Check first, because opening a missing journal would create an empty one. If the check itself
-        // fails, try to open the journal anyway.
-        if !path.try_exists().unwrap_or(true) {
-            return Ok(None);
-        }
-        open_suspended(&self.options, &self.directory).map(Some).map_err(|error| self.record_if_damage(error))
     }
 
     /// Forgets the ids and timers of the events from `first_lost` on. These events never reached the disk,

@@ -165,9 +165,7 @@ impl StreamCore {
     /// their holds have ended.
     pub(super) fn first_held(&self) -> Option<Sequence> {
         let mut holds = lock(&self.retention.holds);
-        while holds.front().is_some_and(|oldest| oldest.until <= Instant::now()) {
-            holds.pop_front();
-        }
+        while holds.pop_front_if(|oldest| oldest.until <= Instant::now()).is_some() {}
         let oldest = holds.front()?;
         // A hold keeps events only within the id window, so that a fast publisher can't defeat retention.
         Some(oldest.first.max(self.id_window_start()))
@@ -228,8 +226,7 @@ impl StreamCore {
         let first_needed = self.consumers.first_needed(proposed).unwrap_or(Sequence::MAX);
         let mut state = lock(&self.retention.state);
         // The caller read the role and `proposed` before this lock was taken, so they may have changed.
-        let is_still_current = !state.leads && state.proposed == proposed;
-        if is_still_current {
+        if !state.leads && state.proposed == proposed {
             state.hidden_below = proposed.min(first_needed);
         }
     }
@@ -363,19 +360,15 @@ impl StreamCore {
     fn try_hide_on_leader(&self, first: Sequence, chosen_in_round: u64) -> Option<Sequence> {
         let mut state = lock(&self.retention.state);
         // In a later round, a consumer may need events below `first`.
-        let is_outdated = state.round != chosen_in_round;
-        if state.pauses > 0 || is_outdated {
-            return None;
-        }
-        Some(std::mem::replace(&mut state.hidden_below, first))
+        (state.pauses == 0 && state.round == chosen_in_round)
+            .then(|| std::mem::replace(&mut state.hidden_below, first))
     }
 
     /// Lets the journal remove the events below `state.proposed`, if the leader's proposal to do so is
     /// replicated. `replicated_saves` is how many of the stream's saves of notes are replicated so far.
     pub(crate) fn decide_retention_if_replicated(&self, replicated_saves: u64) {
         let mut state = lock(&self.retention.state);
-        let is_replicated = replicated_saves >= state.proposal_save_number;
-        if state.leads && state.has_undecided_proposal() && is_replicated {
+        if state.leads && state.has_undecided_proposal() && replicated_saves >= state.proposal_save_number {
             state.decided = state.proposed;
             drop(state);
             self.update_retention();

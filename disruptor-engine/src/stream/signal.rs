@@ -24,7 +24,7 @@ use crate::lock::lock;
 
 /// The committed sequence, which never decreases. Threads and tasks can wait for it to advance, or for any
 /// other change that is announced with [`wake`](Self::wake).
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Signal {
     committed: AtomicI64,
     /// Whether nothing more will be committed.
@@ -76,15 +76,7 @@ impl CommitWaiters {
 
 impl Signal {
     pub(crate) fn new(committed: Sequence) -> Self {
-        Self {
-            committed: committed.into(),
-            ended: AtomicBool::new(false),
-            losses: Mutex::default(),
-            has_losses: AtomicBool::new(false),
-            is_in_doubt: AtomicBool::new(false),
-            changed: Event::new(),
-            commit_waiters: Mutex::default(),
-        }
+        Self { committed: committed.into(), ..Self::default() }
     }
 
     /// Returns the sequence below which every event is committed.
@@ -276,14 +268,13 @@ pub(crate) fn wait<T>(
         if let Some(found) = check() {
             return Some(found);
         }
-        match deadline {
-            None => listener.wait(),
-            Some(deadline) => {
-                if listener.wait_deadline(deadline).is_none() {
-                    // The deadline has passed. Check a last time, in case the change came just before it.
-                    return check();
-                }
-            }
+        let Some(deadline) = deadline else {
+            listener.wait();
+            continue;
+        };
+        if listener.wait_deadline(deadline).is_none() {
+            // The deadline has passed. Check a last time, in case the change came just before it.
+            return check();
         }
     }
 }

@@ -43,7 +43,7 @@ const MAX_WAIT: Duration = Duration::from_secs(3600);
 const FILE: &str = "timers";
 
 /// The timers of a stream.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Timers {
     path: PathBuf,
     pending: Mutex<Pending>,
@@ -113,13 +113,7 @@ impl Timers {
             pending.file_has_timers = !pending.schedule.is_empty();
             pending.committed = pending.covered_end;
         }
-        Ok(Self {
-            path,
-            pending: Mutex::new(pending),
-            saving: Mutex::new(()),
-            firing: Mutex::new(()),
-            changed: event_listener::Event::new(),
-        })
+        Ok(Self { path, pending: Mutex::new(pending), ..Self::default() })
     }
 
     /// Like [`open`](Self::open), but removes a damaged file if the journal can rebuild it. `first` is the
@@ -130,9 +124,8 @@ impl Timers {
         findings: &Findings,
     ) -> Result<Self, Error> {
         let path = stream.join(FILE);
-        let lacks_early_events = first > 0;
-        if lacks_early_events {
-            // The file may be the only record of a timer, so a lost or damaged file is an error.
+        if first > 0 {
+            // Without the early events, the file may be a timer's only record, so loss or damage is an error.
             return files::check_not_lost(&path).and_then(|()| Self::open(stream));
         }
         match Self::open(stream) {

@@ -49,6 +49,7 @@ pub(crate) struct Unwritten {
     changed: event_listener::Event,
 }
 
+#[derive(Default)]
 struct Inner {
     /// Consecutive batches that end at `end`. The last ones may be uncommitted.
     batches: VecDeque<Arc<Batch>>,
@@ -123,9 +124,8 @@ impl Inner {
     /// Whether the journal should write the committed events now: either a flush waits for them, or enough
     /// bytes for a full batch have gathered.
     fn is_write_due(&self) -> bool {
-        let is_write_requested = self.requested_end > self.written;
         // `bytes` also counts uncommitted events, so the write may turn out smaller than a full batch.
-        is_write_requested || self.bytes >= FULL_BATCH_BYTES
+        self.requested_end > self.written || self.bytes >= FULL_BATCH_BYTES
     }
 
     /// Whether the write-ahead log may still commit more events. `committed` is the sequence after the last
@@ -140,21 +140,7 @@ impl Inner {
 
 impl Unwritten {
     pub(super) fn new(next: Sequence) -> Self {
-        let inner = Inner {
-            batches: VecDeque::new(),
-            bytes: 0,
-            end: next,
-            written: next,
-            requested_end: next,
-            released: 0,
-            unsynced: VecDeque::new(),
-            checked: 0..0,
-            queue: None,
-            taker: None,
-            is_attached: false,
-            announces_syncs: false,
-            lacks_room: false,
-        };
+        let inner = Inner { end: next, written: next, requested_end: next, ..Inner::default() };
         Self { inner: Mutex::new(inner), committing: Mutex::new(()), changed: event_listener::Event::new() }
     }
 
@@ -239,9 +225,8 @@ impl Unwritten {
         let is_closed = core.is_closed();
         let inner = self.lock();
         let committed = core.signal.committed();
-        let is_journal_behind = committed > inner.written;
         // Once the stream is closed, every committed event is due at once.
-        if is_journal_behind && (is_closed || inner.is_write_due()) {
+        if committed > inner.written && (is_closed || inner.is_write_due()) {
             let committed_batches = inner.batches.iter().take_while(|batch| batch.end() <= committed);
             batches.extend(committed_batches.cloned());
             return Some(Taken::Events);
@@ -337,8 +322,7 @@ impl StreamCore {
         let _committing = unwritten.lock_commits();
         // After a restart, the stream may already have the first part of the batch. Commit only the rest.
         let stream_end = unwritten.end();
-        let has_only_first_part = batch.first() < stream_end && stream_end < batch.end();
-        if has_only_first_part {
+        if batch.first() < stream_end && stream_end < batch.end() {
             // `rest` copies events, which may be slow. So it runs here, before `commit_whole_batch` locks
             // `unwritten.inner`. The write-ahead log needs that lock too.
             return self.commit_whole_batch(unwritten, &Arc::new(batch.rest(stream_end)));
@@ -398,8 +382,7 @@ impl StreamCore {
     /// Appends one of the leader's batches to a standby's unwritten events. Fails if this stream isn't a
     /// standby, or if the batch would leave a gap.
     fn add_leaders_events(&self, inner: &mut Inner, batch: &Arc<Batch>) -> Result<(), PublishError> {
-        let leaves_gap = batch.first() > inner.end;
-        if leaves_gap || !self.is_standby() {
+        if batch.first() > inner.end || !self.is_standby() {
             let reason = format!("cannot add event {}, because the next one is {}", batch.first(), inner.end);
             return Err(PublishError::Unavailable { reason });
         }
@@ -530,10 +513,8 @@ impl WriteAhead {
         if core.is_standby() {
             return;
         }
-        let has_advanced = end > core.synced();
         // Readers may ask for any synced event, but can't find one that is still in the queue.
-        let were_all_taken = end <= inner.end;
-        if has_advanced && were_all_taken {
+        if end > core.synced() && end <= inner.end {
             core.set_synced(&mut inner, end);
             if inner.announces_syncs {
                 drop(inner);

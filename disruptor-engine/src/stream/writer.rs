@@ -66,15 +66,6 @@ struct RetentionSchedule {
 }
 
 impl RetentionSchedule {
-    fn new(core: &StreamCore, journal: &Journal) -> Self {
-        let period = core.retention_period();
-        // The first run is due at once. An idle stream may have woken only to apply retention, or the disk
-        // may be full.
-        let due_at = period.map(|_| Instant::now());
-        let shared_tail = core.options.shares_retention.then(|| journal.tail());
-        Self { period, due_at, shared_tail, expirable_end_at_last_run: 0 }
-    }
-
     /// Whether to apply retention now.
     fn is_due(&self, core: &StreamCore, now: Instant) -> bool {
         // `expirable_end` can rise between two runs, because the journal updates it whenever a segment fills
@@ -153,7 +144,15 @@ impl Writer {
     /// when those are due.
     fn write_until_stopped(mut self, activity: Option<&mut Activity>) -> Result<Stopped, String> {
         let core = Arc::clone(&self.core);
-        let mut retention = RetentionSchedule::new(&core, &self.journal);
+        let period = core.retention_period();
+        let mut retention = RetentionSchedule {
+            period,
+            // The first run is due at once. An idle stream may have woken only to apply retention, or the
+            // disk may be full.
+            due_at: period.map(|_| Instant::now()),
+            shared_tail: core.options.shares_retention.then(|| self.journal.tail()),
+            expirable_end_at_last_run: 0,
+        };
         let mut idle_check = activity.map(|activity| (activity.next_check(), activity));
         loop {
             let idle_check_at = idle_check.as_ref().map(|(due_at, _)| *due_at);

@@ -151,8 +151,7 @@ impl<T: Task> Supervisor<T> {
         let begin = self.batch.begin;
         let mut end = begin + MAX_READ_EVENTS;
         // A batch never mixes replayed events with new ones.
-        let is_replay = begin < self.handled.position;
-        if is_replay {
+        if begin < self.handled.position {
             end = end.min(self.handled.position);
         }
         // Stop before the `isolated` events, which are suspected of a failure. `handle_batch` then gives each
@@ -216,14 +215,22 @@ impl<T: Task> Supervisor<T> {
     fn finish_batch(&mut self, mut tally: Tally) -> Result<(), Failure> {
         let position = self.handled.position;
         let next = self.consumer.next;
+        // If the task fails now, the events that it has taken are blamed.
+        self.batch.suspect = match self.batch.taken {
+            0 => Suspect::None,
+            1 => Suspect::Event(tally.last_taken),
+            _ => Suspect::Among(self.batch.begin..next),
+        };
+        let refused = self.task.finish()?;
+        self.batch.suspect = Suspect::None;
         // The task's `finish` may still reject or dead-letter events that the task has accepted at first.
-        for (sequence, outcome) in self.call_finish(tally.last_taken)? {
+        for (sequence, outcome) in refused {
             // An event below the position is only replayed, and keeps its first outcome.
             if sequence >= position {
                 self.refuse_passed(sequence, outcome, &mut tally)?;
             }
         }
-        self.snapshots.count_taken(self.batch.taken);
+        self.snapshots.taken += self.batch.taken as u64;
         let is_replay = self.batch.begin < position;
         if is_replay {
             // These events were counted when they were first handled, so the tally is dropped. Only report
@@ -234,20 +241,6 @@ impl<T: Task> Supervisor<T> {
             self.advance_to(Mark { position: next, counts: tally.counts }, tally.withheld);
         }
         Ok(())
-    }
-
-    /// Calls the task's `finish`, and returns the events that it rejects or dead-letters only now.
-    #[inline]
-    fn call_finish(&mut self, last_taken: Sequence) -> Result<Vec<(Sequence, Outcome)>, Failure> {
-        // If the task fails now, the events that it has taken are blamed.
-        self.batch.suspect = match self.batch.taken {
-            0 => Suspect::None,
-            1 => Suspect::Event(last_taken),
-            _ => Suspect::Among(self.batch.begin..self.consumer.next),
-        };
-        let refused = self.task.finish()?;
-        self.batch.suspect = Suspect::None;
-        Ok(refused)
     }
 
     /// Stores the new `outcome` of an event that the task passed at first, but then rejected or

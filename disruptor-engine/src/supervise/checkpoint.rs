@@ -130,8 +130,8 @@ impl<T: Task> Supervisor<T> {
         // If the operator removes the snapshot, a task that starts stateful replays every event that it has
         // ever received. That works only if the stream still has all of those events.
         let first_received = self.first_received();
-        let has_all_events = || self.first_retained().is_ok_and(|oldest| oldest <= first_received);
-        let can_rebuild = starts_stateful && has_all_events();
+        let can_rebuild =
+            starts_stateful && self.first_retained().is_ok_and(|oldest| oldest <= first_received);
         let alternative = if can_rebuild {
             format!("move {} away to rebuild the state from the log", path.display())
         } else {
@@ -197,8 +197,7 @@ impl<T: Task> Supervisor<T> {
     /// stateless while `Task::save` returns `None`, as it may for an empty state.
     #[inline]
     fn snapshot_if_newly_stateful(&mut self) -> Result<(), Failure> {
-        let seemed_stateless = self.has_state == Some(false);
-        if seemed_stateless && self.task.save().is_some() {
+        if self.has_state == Some(false) && self.task.save().is_some() {
             let next = self.consumer.next;
             // First make the task's side effects durable. A restart resumes after this snapshot, so it
             // wouldn't repeat a side effect that was lost.
@@ -218,13 +217,11 @@ impl<T: Task> Supervisor<T> {
         self.snapshot_if_newly_stateful()?;
         self.store_position()?;
         let next = self.consumer.next;
-        let is_snapshot_outdated = next != self.snapshots.last_end;
-        if self.is_stateful() && is_snapshot_outdated {
+        if self.is_stateful() && next != self.snapshots.last_end {
             // The snapshot will include the events below `next`, so the stored position must have reached
             // `next`. It may be lower only while `window` has events that the task hasn't finished.
-            let is_position_stored = next <= self.stored.position;
             assert!(
-                is_position_stored || !self.window.is_empty(),
+                next <= self.stored.position || !self.window.is_empty(),
                 "a snapshot is saved only after its position"
             );
             self.save_snapshot(next)?;
@@ -245,9 +242,8 @@ impl<T: Task> Supervisor<T> {
 
     /// Makes the task's side effects durable, and then writes the position to disk.
     pub(super) fn store_position(&mut self) -> Result<(), Failure> {
-        let has_moved = self.handled.position != self.stored.position;
         // With `must_store`, a started task can ask for this even if the position hasn't moved.
-        if has_moved || (self.is_started() && self.task.must_store()) {
+        if self.handled.position != self.stored.position || (self.is_started() && self.task.must_store()) {
             self.task.sync()?;
             self.consumer.store().map_err(retried_without_limit)?;
             self.stored = self.handled;

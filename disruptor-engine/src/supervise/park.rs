@@ -45,13 +45,6 @@ struct Wait {
     deadline: Option<Instant>,
 }
 
-/// Why a supervisor has stopped waiting for its stream to become idle.
-#[derive(PartialEq, Eq)]
-enum Ending {
-    Interrupted,
-    StreamIsIdle,
-}
-
 impl<T: Task> Supervisor<T> {
     /// Like [`run`](Self::run), but returns [`Poll::Pending`] instead of waiting while the stream is
     /// [idle](crate::Options::idle). Call it again, on any thread, after `waker` has been woken.
@@ -80,7 +73,11 @@ impl<T: Task> Supervisor<T> {
                 }
                 Step::Backoff(until) => Wait { step, deadline: Some(until) },
             };
-            if self.wait_while_stream_is_active(wait) != Some(Ending::StreamIsIdle) {
+            let core = &self.consumer.core;
+            let has_gone_idle = core.signal.wait(wait.deadline, || {
+                if self.is_interrupted(wait) { Some(false) } else { core.is_idle().then_some(true) }
+            });
+            if has_gone_idle != Some(true) {
                 continue;
             }
             // The stream has become idle. Wait on this thread until parking is allowed, and then try to park.
@@ -99,21 +96,6 @@ impl<T: Task> Supervisor<T> {
         if matches!(wait.step, Step::Backoff(_)) { self.stopper.is_stopped() } else { self.has_work() }
     }
 
-    /// Waits on this thread until the wait is interrupted, or the stream is idle. Returns which of them has
-    /// happened, or `None` if the wait's deadline passes first.
-    fn wait_while_stream_is_active(&self, wait: Wait) -> Option<Ending> {
-        let core = &self.consumer.core;
-        core.signal.wait(wait.deadline, || {
-            if self.is_interrupted(wait) {
-                Some(Ending::Interrupted)
-            } else if core.is_idle() {
-                Some(Ending::StreamIsIdle)
-            } else {
-                None
-            }
-        })
-    }
-
     /// Prepares the supervisor to give up its thread for the rest of `wait`. Returns true if `waker` will be
     /// woken at the stream's next change, or at `wait.deadline`. Returns false if the supervisor must keep
     /// its thread.
@@ -130,8 +112,7 @@ impl<T: Task> Supervisor<T> {
             return false;
         }
         // Polling the listener registers `waker`.
-        let has_stream_changed = Pin::new(&mut listener).poll(&mut Context::from_waker(waker)).is_ready();
-        if has_stream_changed {
+        if Pin::new(&mut listener).poll(&mut Context::from_waker(waker)).is_ready() {
             return false;
         }
         let alarm = wait.deadline.map(|deadline| policy.wake_at(deadline, waker.clone()));
@@ -149,15 +130,11 @@ impl<T: Task> Supervisor<T> {
     fn earliest_park_time(&self, parking: &mut Parking, policy: &IdlePolicy) -> Instant {
         let now = Instant::now();
         let position = self.handled.position;
-        let has_backlog = position < self.consumer.core.signal.committed();
-        if !has_backlog {
+        if position >= self.consumer.core.signal.committed() {
             return now;
         }
-        let stall = match parking.stall {
-            Some(ongoing) if ongoing.position == position => ongoing,
-            _ => Stall { position, since: now },
-        };
-        parking.stall = Some(stall);
+        parking.stall.take_if(|stall| stall.position != position);
+        let stall = parking.stall.get_or_insert(Stall { position, since: now });
         stall.since + policy.timeout().min(MAX_BACKLOG_WAIT)
     }
 }

@@ -296,9 +296,7 @@ impl Progress {
     /// Returns how long ago `batch_began` or `batch_ended` was, or `None` if there was no such batch yet.
     fn time_since(&self, batch_time: &AtomicU64) -> Option<Duration> {
         let nanos_after_start = batch_time.load(Ordering::Relaxed);
-        if nanos_after_start == 0 {
-            return None;
-        }
-        Some(self.started.elapsed().saturating_sub(Duration::from_nanos(nanos_after_start)))
+        (nanos_after_start != 0)
+            .then(|| self.started.elapsed().saturating_sub(Duration::from_nanos(nanos_after_start)))
     }
 }

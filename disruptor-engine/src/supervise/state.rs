@@ -36,11 +36,6 @@ impl Default for Snapshots {
 }
 
 impl Snapshots {
-    /// Adds the events that the task has taken in a batch.
-    pub(super) fn count_taken(&mut self, taken: usize) {
-        self.taken += taken as u64;
-    }
-
     /// Begins to count from a snapshot of the events below `next`.
     pub(super) fn restart_at(&mut self, next: Sequence) {
         self.last_end = next;

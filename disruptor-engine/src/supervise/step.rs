@@ -41,19 +41,16 @@ impl<T: Task> Supervisor<T> {
         loop {
             match self.step() {
                 Step::Busy => {}
-                Step::Idle(deadline) => self.wait(deadline),
+                Step::Idle(deadline) => {
+                    self.go_live_if_taking_events();
+                    self.consumer.core.signal.wait_until(deadline, || self.has_work());
+                }
                 Step::Backoff(until) => {
                     _ = self.stopper.sleep(until.saturating_duration_since(Instant::now()))
                 }
                 Step::Done => return,
             }
         }
-    }
-
-    /// Blocks after a `Step::Idle`, until there is work or the deadline has passed.
-    fn wait(&mut self, deadline: Option<Instant>) {
-        self.go_live_if_taking_events();
-        self.consumer.core.signal.wait_until(deadline, || self.has_work());
     }
 
     /// Asks the stream to keep new batches in memory for this consumer, which is about to wait for them. Does
@@ -75,8 +72,7 @@ impl<T: Task> Supervisor<T> {
         }
         if let Some(awaited) = self.awaited {
             // The task is paused until this event is committed.
-            let is_committed = self.consumer.core.signal.committed() > awaited;
-            return is_committed || self.is_ended_or_stopped();
+            return self.consumer.core.signal.committed() > awaited || self.is_ended_or_stopped();
         }
         // This is `Some` for a new event, and also for a stop or the end of the stream.
         self.consumer.wait_result(self.consumer.next).is_some()
@@ -110,14 +106,10 @@ impl<T: Task> Supervisor<T> {
     /// attempt, after which the task restarts.
     #[inline]
     fn try_step(&mut self, is_stopped: bool) -> Result<Step, Failure> {
-        let result_or_panic = catch_panic(|| if is_stopped { self.end() } else { self.work() });
-        match result_or_panic {
-            Ok(result) => result,
-            Err(panic_text) => {
-                self.schedule_restart();
-                Err(Failure::Attempt(panic_text))
-            }
-        }
+        catch_panic(|| if is_stopped { self.end() } else { self.work() }).unwrap_or_else(|panic_text| {
+            self.schedule_restart();
+            Err(Failure::Attempt(panic_text))
+        })
     }
 
     /// Starts the task if necessary, and stores its position and snapshot if they are due. Then asks the task
@@ -153,8 +145,7 @@ impl<T: Task> Supervisor<T> {
     /// Handles a batch of up to `max_events`. Ends the task once it has read all of a stream that has ended.
     #[inline]
     fn step_in_batch(&mut self, max_events: usize, now: Instant) -> Result<Step, Failure> {
-        let was_paused = self.awaited.take().is_some();
-        if was_paused {
+        if self.awaited.take().is_some() {
             self.progress.set_state(AgentState::Running);
         }
         if self.handle_batch(max_events, now)? {
@@ -177,37 +168,21 @@ impl<T: Task> Supervisor<T> {
     /// Starts the task if it isn't started, and reports it as running again once it has overcome a failure.
     #[inline]
     fn start_or_resume(&mut self) -> Result<(), Failure> {
-        self.report_retry_as_running();
+        // On the first step after a failure, report the task as running again. A halted task is the
+        // exception: it is reported as halted until it gets past the event at which it has failed.
+        if std::mem::take(&mut self.is_retrying) && self.halted_at.is_none() {
+            self.progress.record_restart();
+        }
         if !self.is_started() {
             self.start()?;
             // `start` may have moved the consumer back, to replay events. Move the beginning of the batch
             // too, because a retry begins there.
             self.batch = Batch::at(self.consumer.next);
         }
-        self.end_halt_if_overcome();
+        if self.halted_at.take_if(|sequence| self.consumer.next > *sequence).is_some() {
+            self.progress.record_restart();
+        }
         Ok(())
-    }
-
-    /// On the first step after a failure, reports the task as running again. A halted task is the exception:
-    /// it is reported as halted until it gets past the event at which it has failed.
-    #[inline]
-    fn report_retry_as_running(&mut self) {
-        if !self.is_retrying {
-            return;
-        }
-        self.is_retrying = false;
-        if self.halted_at.is_none() {
-            self.progress.record_restart();
-        }
-    }
-
-    /// Reports a halted task as running again once it is past the event at which it has failed.
-    #[inline]
-    fn end_halt_if_overcome(&mut self) {
-        if self.halted_at.is_some_and(|sequence| self.consumer.next > sequence) {
-            self.halted_at = None;
-            self.progress.record_restart();
-        }
     }
 
     #[inline]
@@ -257,8 +232,7 @@ impl<T: Task> Supervisor<T> {
     /// Returns the event at which the batch has failed. If the failure halts the task, the halt lasts until
     /// the consumer is past this event.
     fn failed_event(&self, batch: &Batch) -> Sequence {
-        let has_read_events = self.consumer.next > batch.begin;
-        if has_read_events {
+        if self.consumer.next > batch.begin {
             // The batch has failed at the last event that was read.
             return self.consumer.next - 1;
         }

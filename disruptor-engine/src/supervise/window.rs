@@ -71,7 +71,18 @@ impl<T: Task> Supervisor<T> {
             let sequence = self.consumer.next;
             // After a failure, retry from this event, because the earlier events already have their slots.
             self.set_retry_point(sequence);
-            let Some(found) = self.read_for_window()? else { break };
+            let found = match self.consumer.read_next(&self.named) {
+                Ok(Some(found)) => found,
+                Ok(None) => break,
+                // Retention has removed the events below `first`. Skipping them moves the position, so it is
+                // allowed only once the window is empty.
+                Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
+                    self.skip_removed_events(first)?;
+                    break;
+                }
+                // This includes `Gone` while the window still has events.
+                Err(error) => return Err(retried_without_limit(error)),
+            };
             let Some(slot) = self.slot_for(sequence, found)? else {
                 // The task can't take this event yet, so read it again next time.
                 self.consumer.next = sequence;
@@ -80,23 +91,6 @@ impl<T: Task> Supervisor<T> {
             self.window.slots.push_back(slot);
         }
         Ok(false)
-    }
-
-    /// Reads the next event. Returns `None` if there is none yet, or after skipping the events that retention
-    /// has removed.
-    #[inline]
-    fn read_for_window(&mut self) -> Result<Option<Found>, Failure> {
-        match self.consumer.read_next(&self.named) {
-            Ok(found) => Ok(found),
-            // Retention has removed the events below `first`. Skipping them moves the position, so it is
-            // allowed only once the window is empty.
-            Err(ConsumeError::Gone { first, .. }) if self.window.is_empty() => {
-                self.skip_removed_events(first)?;
-                Ok(None)
-            }
-            // This includes `Gone` while the window still has events.
-            Err(error) => Err(retried_without_limit(error)),
-        }
     }
 
     /// Gives the event that was just read to the task, unless `found` already decides its outcome. Returns a

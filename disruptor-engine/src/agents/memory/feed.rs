@@ -76,8 +76,7 @@ pub(crate) fn handle_messages<M: MessageType, A: Agent<M>>(
         let is_outbox_empty = feed.setup.output.flush_outbox()?;
         match feed.handle_batch(poller)? {
             Found::Messages { count, control } => {
-                let is_short_batch = count < MAX_BATCH_MESSAGES;
-                if is_short_batch {
+                if count < MAX_BATCH_MESSAGES {
                     poller.rest(&mut rest_state, count, was_last_poll_busy);
                 }
                 was_last_poll_busy = true;
@@ -133,22 +132,20 @@ impl<'a, M: MessageType, A: Agent<M>> Feed<'a, M, A> {
     #[inline]
     fn handle_batch(&mut self, poller: &mut AgentPoller<M>) -> Result<Found, BoxError> {
         let shared = Arc::clone(&self.setup.shared);
-        let has_dead_letter_to_report = self.setup.unreported_dead_letter.is_some();
         // The fast path only calls the agent. It can't skip or reorder messages, or report a dead letter.
-        let allows_fast_path = self.gets_all_in_order && !has_dead_letter_to_report;
+        let allows_fast_path = self.gets_all_in_order && self.setup.unreported_dead_letter.is_none();
         let mut batch = self.new_batch(&shared);
         batch.handle_urgent(poller)?;
         let polled = poller.take(MAX_BATCH_MESSAGES).poll(batch.poll_callback(allows_fast_path));
         let control = batch.control;
         // Dropping the batch adds its messages to the agent's progress.
         drop(batch);
-        let found = match polled {
+        Ok(match polled {
             Ok(Poll::Handled(count)) => Found::Messages { count, control },
             Ok(Poll::Idle | Poll::Gated) => Found::Nothing,
             Err(PollError::Failed { error, .. }) => return Err(error),
-            Err(_) => return Ok(Found::Closed),
-        };
-        Ok(found)
+            Err(_) => Found::Closed,
+        })
     }
 
     #[inline]
@@ -207,8 +204,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         allows_fast_path: bool,
     ) -> impl FnMut(&M, Sequence, bool) -> Result<ControlFlow<()>, BoxError> {
         move |message, sequence, _end_of_batch| {
-            let takes_fast_path = allows_fast_path && sequence < self.fast_path_end;
-            if takes_fast_path {
+            if allows_fast_path && sequence < self.fast_path_end {
                 self.call_handler(message, sequence)?;
                 Ok(ControlFlow::Continue(()))
             } else {
@@ -235,8 +231,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
         // Since the caller chose `sequence`, more messages before it may have become visible. All of them are
         // visible by now. If one is urgent, or is a control message for this agent, it must come first. Then
         // return, so that the caller chooses again.
-        let is_still_next = self.setup.next_urgent(position) == Some(sequence);
-        if !is_still_next {
+        if self.setup.next_urgent(position) != Some(sequence) {
             return Ok(());
         }
         let flow = self.handle_with_checks(message, sequence)?;
@@ -279,8 +274,7 @@ impl<M: MessageType, A: Agent<M>> Batch<'_, M, A> {
     /// Handles a message with all the checks that the fast path omits. Returns `Break` at a control message
     /// for this agent.
     fn handle_with_checks(&mut self, message: &M, sequence: Sequence) -> Result<ControlFlow<()>, BoxError> {
-        let is_first_of_batch = self.began_nanos == NOT_BEGUN;
-        if is_first_of_batch {
+        if self.began_nanos == NOT_BEGUN {
             self.began_nanos = self.tally.progress.begin_batch(Instant::now());
         }
         // The fast path can't handle a control message, or a message whose latency is sampled. So it must end

@@ -4,7 +4,6 @@
 //! there ahead of its position, and skips the slot when its position gets there.
 
 use std::collections::VecDeque;
-use std::ops::Range;
 
 use disruptor_runtime::Sequence;
 
@@ -35,33 +34,25 @@ impl Overtaking {
         // The urgent message must not overtake a message that is being retried, or a control message for this
         // agent, such as `Pause`.
         let overtaken = position..urgent;
-        if self.has_unfinished_failure(&overtaken) || notes.has_control(agent, overtaken) {
-            return None;
-        }
-        Some(urgent)
-    }
-
-    fn has_unfinished_failure(&self, messages: &Range<Sequence>) -> bool {
-        self.failed.is_some_and(|failed| {
-            messages.contains(&failed) && self.handled_early.binary_search(&failed).is_err()
-        })
+        let is_retrying = self.failed.is_some_and(|failed| {
+            overtaken.contains(&failed) && self.handled_early.binary_search(&failed).is_err()
+        });
+        (!is_retrying && !notes.has_control(agent, overtaken)).then_some(urgent)
     }
 
     /// Records that the agent has handled this urgent message early, so that it is skipped in its turn.
     pub(super) fn finish_urgent(&mut self, sequence: Sequence) {
-        let is_in_order = self.handled_early.back().is_none_or(|last| *last < sequence);
-        assert!(is_in_order, "urgent messages keep their order");
+        assert!(
+            self.handled_early.back().is_none_or(|last| *last < sequence),
+            "urgent messages keep their order"
+        );
         self.handled_early.push_back(sequence);
         self.urgent_in_a_row += 1;
     }
 
     /// Whether the message that the agent's position has reached was handled early. If so, this forgets it.
     pub(super) fn take_if_handled_early(&mut self, sequence: Sequence) -> bool {
-        let was_handled_early = self.handled_early.front() == Some(&sequence);
-        if was_handled_early {
-            self.handled_early.pop_front();
-        }
-        was_handled_early
+        self.handled_early.pop_front_if(|first| *first == sequence).is_some()
     }
 
     pub(super) fn note_backlog_turn(&mut self) {

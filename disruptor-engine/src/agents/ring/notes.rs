@@ -81,9 +81,7 @@ impl Notes {
         // Insert the sample in sequence order, because another publisher may already have added a later one.
         let index = samples.partition_point(|sample| sample.sequence < sequence);
         samples.insert(index, Sample { sequence, published_nanos: time.as_nanos() as u64 });
-        while samples.front().is_some_and(|oldest| self.has_left_ring(oldest.sequence, sequence)) {
-            samples.pop_front();
-        }
+        while samples.pop_front_if(|oldest| self.has_left_ring(oldest.sequence, sequence)).is_some() {}
         self.last_sample.fetch_max(sequence, Ordering::Relaxed);
     }
 
@@ -174,8 +172,11 @@ impl Notes {
         }
         let entry = &self.root_by_slot[sequence as usize % self.root_by_slot.len()];
         // Only a message with a cause writes its slot's entry, so the entry may belong to an older message.
-        let has_cause = entry.sequence.load(Ordering::Relaxed) == sequence;
-        if has_cause { entry.root.load(Ordering::Relaxed) } else { sequence }
+        if entry.sequence.load(Ordering::Relaxed) == sequence {
+            entry.root.load(Ordering::Relaxed)
+        } else {
+            sequence
+        }
     }
 }
 

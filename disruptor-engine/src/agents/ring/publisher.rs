@@ -64,8 +64,7 @@ impl<M: MessageType> MemoryPublisher<M> {
         let mut messages = messages.fuse();
         // If the number of messages is known and fits into one part, they needn't be collected first.
         let (min_length, max_length) = messages.size_hint();
-        let is_length_exact = max_length == Some(min_length);
-        if is_length_exact && min_length <= max_part_length {
+        if max_length == Some(min_length) && min_length <= max_part_length {
             return self.publish_messages(min_length, messages);
         }
         let mut last_receipt = None;
@@ -101,7 +100,7 @@ impl<M: MessageType> MemoryPublisher<M> {
             self.notes.add_sample(claim.sequences().start, time);
         }
         let sequences = claim.publish();
-        Ok(if sequences.is_empty() { None } else { Some(Receipt::in_memory(sequences.end - 1)) })
+        Ok((!sequences.is_empty()).then(|| Receipt::in_memory(sequences.end - 1)))
     }
 
     /// Counts messages before they are published. Returns the current time if a sample is due among them.

@@ -39,8 +39,7 @@ impl GroupState {
         });
         let written = DeadLetters::of(&self.core).and_then(|dead| dead.add(&self.name_in_letters, failed));
         if let Err(error) = written {
-            let is_disk_failure = matches!(error, Error::Io { .. } | Error::Journal(_));
-            if is_disk_failure {
+            if matches!(error, Error::Io { .. } | Error::Journal(_)) {
                 // If the events stayed in `failed`, every `refresh` of the group would fail here again. But
                 // the group must keep working, because retention can free a full disk only after workers have
                 // acknowledged events. So schedule the events for another attempt instead.

@@ -48,16 +48,6 @@ struct Round<'a> {
     read_bytes: usize,
 }
 
-impl Round<'_> {
-    fn may_offer_more(&self) -> bool {
-        self.offers.len() < self.max_offers && self.offered_bytes < MAX_ROUND_BYTES
-    }
-
-    fn may_read_more(&self) -> bool {
-        self.read_events < MAX_ROUND_EVENTS && self.read_bytes < 4 * MAX_ROUND_BYTES
-    }
-}
-
 /// The event that a round has read or leased in its last step.
 #[derive(Clone, Copy, Default)]
 struct LastEvent {
@@ -104,8 +94,11 @@ impl GroupState {
     /// that the group has already read, or reads a new event for a later iteration to lease.
     fn fill_round(&mut self, round: &mut Round<'_>) -> Result<(), GroupError> {
         let mut last = LastEvent::default();
-        while round.may_offer_more() {
-            if let Some(sequence) = self.next_to_offer(round.lease, last.key) {
+        while round.offers.len() < round.max_offers && round.offered_bytes < MAX_ROUND_BYTES {
+            // Prefer the next event with the same key, so that one pull takes few keys, and leaves the other
+            // keys to other workers.
+            let of_same_key = last.key.and_then(|key| self.dispatcher.next_of_held_key(key, round.lease));
+            if let Some(sequence) = of_same_key.or_else(|| self.dispatcher.first_ready()) {
                 let is_alone = last.just_read != Some(sequence) && self.dispatcher.goes_alone(sequence);
                 if is_alone && (round.has_earlier_offers || !round.offers.is_empty()) {
                     break;
@@ -117,21 +110,20 @@ impl GroupState {
             } else if self.dispatcher.frontier >= round.read_limit {
                 self.events.keep_new_events_in_memory();
                 break;
-            } else if round.may_read_more() && self.make_room() {
-                last = self.read_in_round(round)?;
+            } else if round.read_events < MAX_ROUND_EVENTS
+                && round.read_bytes < 4 * MAX_ROUND_BYTES
+                && self.make_room()
+            {
+                let just_read = Some(self.dispatcher.frontier);
+                let event = self.read_next(round.upstream)?;
+                round.read_events += 1;
+                round.read_bytes += event.payload_bytes;
+                last = LastEvent { key: event.key, just_read };
             } else {
                 break;
             }
         }
         Ok(())
-    }
-
-    /// Returns the event that a pull should lease next. It prefers the next event with the key `last_key`, so
-    /// that one pull takes few keys, and leaves the other keys to other workers.
-    #[inline]
-    fn next_to_offer(&self, lease: u64, last_key: Option<u64>) -> Option<Sequence> {
-        let of_same_key = last_key.and_then(|key| self.dispatcher.next_of_held_key(key, lease));
-        of_same_key.or_else(|| self.dispatcher.first_ready())
     }
 
     /// Leases the event `sequence`, and adds it to `round.offers`. `last` is the event that the round has
@@ -144,10 +136,17 @@ impl GroupState {
         last: LastEvent,
     ) -> Result<LastEvent, GroupError> {
         let batch = Arc::clone(self.events.batch(sequence)?);
-        round.offered_bytes += self.bytes_of_offer(sequence, &batch, round.offers.last());
-        let was_just_read = last.just_read == Some(sequence);
+        let is_held_by_previous =
+            round.offers.last().is_some_and(|previous| Arc::ptr_eq(&previous.batch, &batch));
+        round.offered_bytes += if is_held_by_previous || self.events.is_cached(&batch) {
+            // The batch is in memory anyway, so only the event counts.
+            batch.get(sequence).map_or(0, <[u8]>::len)
+        } else {
+            // The offer keeps the whole batch allocated, and the memory budget covers only cached batches.
+            batch.size()
+        };
         // A worker may get a new event without a key before the group has saved the delivery to disk.
-        let is_new_without_key = if was_just_read {
+        let is_new_without_key = if last.just_read == Some(sequence) {
             // Skip the dispatcher's lookup: an event that was just read is new, and `last.key` is its key.
             last.key.is_none()
         } else {
@@ -157,28 +156,5 @@ impl GroupState {
         round.offers.push(Offer { sequence, attempt: delivery.attempt, is_new_without_key, batch });
         self.mark_unsaved();
         Ok(LastEvent { key: delivery.key, just_read: None })
-    }
-
-    #[inline]
-    fn read_in_round(&mut self, round: &mut Round<'_>) -> Result<LastEvent, GroupError> {
-        let sequence = self.dispatcher.frontier;
-        let event = self.read_next(round.upstream)?;
-        round.read_events += 1;
-        round.read_bytes += event.payload_bytes;
-        Ok(LastEvent { key: event.key, just_read: Some(sequence) })
-    }
-
-    /// Returns how many bytes an offer of the event `sequence` counts against the round's limit. `batch`
-    /// holds the event, and `previous` is the offer before this one.
-    #[inline]
-    fn bytes_of_offer(&self, sequence: Sequence, batch: &Arc<Batch>, previous: Option<&Offer>) -> usize {
-        let is_held_by_previous = previous.is_some_and(|previous| Arc::ptr_eq(&previous.batch, batch));
-        if is_held_by_previous || self.events.is_cached(batch) {
-            // The batch is in memory anyway, so only the event counts.
-            batch.get(sequence).map_or(0, <[u8]>::len)
-        } else {
-            // The offer keeps the whole batch allocated, and the memory budget covers only cached batches.
-            batch.size()
-        }
     }
 }

@@ -72,36 +72,26 @@ impl GroupState {
     /// Records that a worker holds this event under `lease`, in case a crash has made the group forget the
     /// delivery. Without that record, the dispatcher would ignore the worker's report.
     fn restore_delivery(&mut self, sequence: Sequence, lease: u64) -> Result<(), GroupError> {
+        // A pull always saves first if it goes far beyond the frontier, or if the group follows a consumer.
+        let may_be_unsaved = sequence < self.core.signal.committed()
+            && sequence < self.dispatcher.frontier + MAX_UNSAVED_EVENTS
+            && self.options.after.is_none();
         // Only a range lease proves that the worker got the event.
-        let is_proven = self.may_have_unsaved_delivery(sequence) && lease::covers(lease, sequence);
-        if !is_proven {
+        if !may_be_unsaved || !lease::covers(lease, sequence) {
             return Ok(());
         }
         // The group may also have forgotten that it has read the event.
-        self.skipping_removed_events(|this| this.read_through(sequence))?;
+        self.skipping_removed_events(|this| {
+            let no_upstream = None;
+            while this.dispatcher.frontier <= sequence {
+                this.read_next(no_upstream)?;
+            }
+            Ok(())
+        })?;
         // A range lease applies only to the first delivery of an event without a key. If the group still
         // remembers a delivery of this event, leave that record as it is.
         if self.dispatcher.is_new_without_key(sequence) {
             self.dispatcher.lease(sequence, lease, self.time_after(self.options.ack_wait));
-        }
-        Ok(())
-    }
-
-    /// Whether a pull may have delivered this event without first saving the delivery. A pull always saves
-    /// first if it goes far beyond the frontier, or if the group follows a consumer.
-    fn may_have_unsaved_delivery(&self, sequence: Sequence) -> bool {
-        let is_committed = sequence < self.core.signal.committed();
-        let is_near_frontier = sequence < self.dispatcher.frontier + MAX_UNSAVED_EVENTS;
-        let follows_upstream = self.options.after.is_some();
-        is_committed && is_near_frontier && !follows_upstream
-    }
-
-    /// Reads events into the dispatcher, up to and including `last`. The group must have no upstream
-    /// consumer.
-    fn read_through(&mut self, last: Sequence) -> Result<(), GroupError> {
-        let no_upstream = None;
-        while self.dispatcher.frontier <= last {
-            self.read_next(no_upstream)?;
         }
         Ok(())
     }

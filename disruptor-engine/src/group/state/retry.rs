@@ -27,13 +27,14 @@ impl GroupState {
             return refuse_retry(letter, &reason);
         }
         self.refresh()?;
-        if self.has_lost_event_of(letter)? {
+        let sequence = letter.event.sequence;
+        if sequence >= self.core.signal.committed()
+            || decode(self.events.batch(sequence)?, sequence)? != letter.event
+        {
             let reason = "has an event that a truncation or a failover has removed: resend it instead";
             return refuse_retry(letter, reason);
         }
-        let sequence = letter.event.sequence;
-        let is_unfinished = self.dispatcher.state(sequence).is_some();
-        if is_unfinished {
+        if self.dispatcher.state(sequence).is_some() {
             // A crash can come between the dead letter and the group's next save, for example. The event is
             // then delivered anyway. Only mark it as a retry, so that another failure gets a new dead letter.
             self.dispatcher.mark_retry(sequence, letter.number as u32);
@@ -44,17 +45,6 @@ impl GroupState {
         } else {
             self.retry_finished(letter)
         }
-    }
-
-    /// Whether the stream has lost the event of a dead letter: it has no committed event at that sequence, or
-    /// a different one.
-    fn has_lost_event_of(&mut self, letter: &DeadLetter<'_>) -> Result<bool, GroupError> {
-        let sequence = letter.event.sequence;
-        if sequence >= self.core.signal.committed() {
-            return Ok(true);
-        }
-        let current = decode(self.events.batch(sequence)?, sequence)?;
-        Ok(current != letter.event)
     }
 
     /// Answers a request to retry an event that the group has yet to read. The group will deliver that event

@@ -28,7 +28,13 @@ impl GroupState {
         // Deadlines are on the dispatcher's clock, which a restart resets. So save the system time too.
         let dispatcher_now = self.now();
         let system_now = SystemTime::now();
-        let head = self.head();
+        let head = Head {
+            options: self.options.clone(),
+            counts: self.dispatcher.counts,
+            term: self.term,
+            sealed_terms: self.sealed_terms.clone(),
+            frontier: self.dispatcher.frontier,
+        };
         // Since the last whole save, all saves of changes together may cost as much as that save. Beyond
         // that, save the whole state again. Later saves repeat these changes, so there must be room for
         // several.
@@ -43,16 +49,6 @@ impl GroupState {
         let whole = stored::encode(&head, open, dispatcher_now, system_now);
         self.reset_changes(&whole);
         Save::Whole(whole)
-    }
-
-    fn head(&self) -> Head {
-        Head {
-            options: self.options.clone(),
-            counts: self.dispatcher.counts,
-            term: self.term,
-            sealed_terms: self.sealed_terms.clone(),
-            frontier: self.dispatcher.frontier,
-        }
     }
 
     /// Forgets the tracked changes, because the encoded `whole` state includes them. If possible, begins to
@@ -77,8 +73,7 @@ impl GroupState {
         let changes = self.dispatcher.changes.as_ref()?;
         // Once all events below `base_frontier` are finished, the base only holds back retention. So replace
         // it with a whole save.
-        let is_base_finished = self.dispatcher.position() >= changes.base_frontier;
-        if is_base_finished {
+        if self.dispatcher.position() >= changes.base_frontier {
             return None;
         }
         let mut events = 0;
