@@ -80,8 +80,7 @@ impl Rules {
         let mut router = matchit::Router::new();
         for (index, &Line { path, .. }) in lines.iter().enumerate() {
             // `router` accepts each path only once, so all methods of a path are inserted at its first line.
-            let is_path_inserted = lines[..index].iter().any(|line| line.path == path);
-            if is_path_inserted {
+            if lines[..index].iter().any(|line| line.path == path) {
                 continue;
             }
             let methods = lines.iter().filter(|line| line.path == path).map(|line| {
@@ -99,14 +98,11 @@ impl Rules {
         method: &Method,
         path: &'a str,
     ) -> Result<(Rule, Option<Cow<'a, str>>), &Methods> {
-        let no_methods: &Methods = &[];
-        let Ok(route) = self.0.at(path) else { return Err(no_methods) };
+        let Ok(route) = self.0.at(path) else { return Err(&[]) };
         let accepted = route.value.as_slice();
         // The table has no lines for HEAD, which is served by the route for GET.
         let method = if method == Method::HEAD { &Method::GET } else { method };
-        let Some((_, rule)) = accepted.iter().find(|(candidate, _)| candidate == method) else {
-            return Err(accepted);
-        };
+        let (_, rule) = accepted.iter().find(|(candidate, _)| candidate == method).ok_or(accepted)?;
         let encoded_name = route.params.get("pipeline");
         let name = encoded_name.map(|name| percent_encoding::percent_decode_str(name).decode_utf8_lossy());
         Ok((*rule, name))

@@ -38,11 +38,8 @@ where
     B: Into<Body>,
     F: Future<Output = Routed>,
 {
-    let line_to_log = if app.logs_requests {
-        Some(format!("{} {}", request.method(), request.uri().path().escape_debug()))
-    } else {
-        None
-    };
+    let line_to_log =
+        app.logs_requests.then(|| format!("{} {}", request.method(), request.uri().path().escape_debug()));
     let span = traces::request_span(&request);
     let (client_address, client_to_limit) = identify(app, client, &request);
     // A *ticket* is a short-lived credential in the query string. Move it to the `Authorization` header, so
@@ -63,7 +60,8 @@ where
         }
     };
     let is_forwarded = matches!(detour, Some(Detour::Forward(_)));
-    let may_be_large = may_get_large_response(&request, is_forwarded);
+    // These responses may be so large that they have to count against the memory budget.
+    let may_be_large = request.method().is_safe() || (is_forwarded && forward::is_pull(request.uri()));
     let routed = match detour {
         Some(Detour::Respond(response)) => Routed::Answered(response),
         Some(Detour::Forward(leader)) => {
@@ -99,9 +97,7 @@ impl Started<'_> {
         context: &mut Context<'_>,
     ) -> Poll<Option<Vec<u8>>> {
         ready!(self.routed.poll(self.app, timer, context));
-        let is_plain =
-            self.amendments.warnings.is_empty() && self.line_to_log.is_none() && self.span.is_disabled();
-        if !is_plain {
+        if !self.amendments.warnings.is_empty() || self.line_to_log.is_some() || !self.span.is_disabled() {
             return Poll::Ready(None);
         }
         let Routed::Replied(text) = &mut self.routed else { return Poll::Ready(None) };
@@ -111,8 +107,12 @@ impl Started<'_> {
 
     pub(super) async fn finish(self) -> Response {
         let Self { app, client_address, .. } = self;
-        let response = self.routed.response(app).await;
-        let mut response = self.amendments.apply(with_suggested_pipelines(app, &self.access, response));
+        let mut response = self.routed.response(app).await;
+        // Only the response for an unknown pipeline carries its error as an extension.
+        if let Some(failure) = response.extensions_mut().remove::<ApiError>() {
+            response = suggest_pipelines(app, &self.access, failure).into_response();
+        }
+        response = self.amendments.apply(response);
         if self.may_be_large {
             // Box this future, so that the futures of all other requests stay small.
             response = Box::pin(body::reserve_response(app, client_address, response)).await;
@@ -146,23 +146,6 @@ fn identify<'c, B>(
         Some(ip) if app.is_member(client) => (ClientAddress { ip }, None),
         _ => (ClientAddress { ip: client.address }, Some(client)),
     }
-}
-
-/// Whether the response may be so large that it has to count against the memory budget. This applies to:
-/// - A request with a safe method, such as `GET`.
-/// - A pull from a consumer group, if it is forwarded to the leader.
-#[inline]
-fn may_get_large_response<B>(request: &Request<B>, is_forwarded: bool) -> bool {
-    request.method().is_safe() || (is_forwarded && forward::is_pull(request.uri()))
-}
-
-/// If `response` is the error for an unknown pipeline, adds the names of the pipelines that the caller may
-/// see, unless there are too many. Any other response is returned as it is.
-#[inline]
-fn with_suggested_pipelines(app: &Shared, access: &Access, mut response: Response) -> Response {
-    // Only the response for an unknown pipeline carries its error as an extension.
-    let Some(failure) = response.extensions_mut().remove::<ApiError>() else { return response };
-    suggest_pipelines(app, access, failure).into_response()
 }
 
 /// Reserves the memory for forwarding a request, and returns the leader's response.

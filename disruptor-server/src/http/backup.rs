@@ -30,7 +30,6 @@ use super::problem::{ApiError, Result, json, json_with_status};
 use crate::backup::export::{self, ChannelPause, RECORD_BYTES, Records, Wanted};
 use crate::backup::{Options, Unpacker};
 use crate::pipeline::read_definition;
-use crate::pipelines::Hosted;
 use crate::util::log;
 
 /// A record is in memory up to three times: as it was read, as its data, and encoded.
@@ -100,7 +99,7 @@ fn targets_by_pipeline(
         all.insert(definition.name.clone(), export::targets(definition));
     }
     let targets_if_readable =
-        |definition: Option<Definition>| definition.as_ref().map(export::targets).unwrap_or_default();
+        |definition: Option<Definition>| definition.as_ref().map_or_default(export::targets);
     for (name, definition) in replicated {
         all.entry(name).or_insert_with(|| targets_if_readable(definition));
     }
@@ -225,7 +224,8 @@ fn client_address(request: &Request) -> ClientAddress {
 /// Streams the records of an export. A standby forwards the request to the leader.
 async fn respond(app: Shared, name: &str, request: Request, export: Export) -> Result<Response> {
     // The stages of a replicated service's outputs run on the service's leader, so that leader must answer.
-    let service = replicated_service(&app, name)?;
+    let service = find(&app, name)?.pipeline.spec().service.clone();
+    let service = service.filter(|service| app.cluster.as_ref().is_some_and(|it| it.replicas.has(service)));
     let owner = service.as_deref().unwrap_or(name);
     let client_address = client_address(&request);
     let (head, _) = request.into_parts();
@@ -261,24 +261,6 @@ async fn respond(app: Shared, name: &str, request: Request, export: Export) -> R
         return Err(refuse_for_memory(&app, "the server has no memory for a backup now"));
     }
 
-    stream_records(hosted, identity, export, memory).await
-}
-
-/// Returns the service that this pipeline belongs to, if it has one and the service's log is replicated.
-fn replicated_service(app: &Shared, name: &str) -> Result<Option<String>> {
-    let Some(service) = find(app, name)?.pipeline.spec().service.clone() else { return Ok(None) };
-    let is_replicated = app.cluster.as_ref().is_some_and(|cluster| cluster.replicas.has(&service));
-    Ok(if is_replicated { Some(service) } else { None })
-}
-
-/// Begins an export, and returns the response that streams its records. The response keeps `memory` reserved
-/// while it is sent.
-async fn stream_records(
-    hosted: Arc<Hosted>,
-    identity: Bounds,
-    export: Export,
-    memory: Reservation,
-) -> Result<Response> {
     // Begin the export before responding, so that a failure to begin it becomes an HTTP error.
     let first_piece = blocking(move || {
         let records = match export {
@@ -414,9 +396,8 @@ pub(super) async fn restore_pipeline(
 ) -> Result<Response> {
     let mut memory = BodyMemory::new(&app, &pipeline, client_address(&request));
     let mut body = request.into_body();
-    let mut unpacker = match unpack(&app, &pipeline, &query, &mut memory, &mut body).await {
-        Ok(unpacker) => unpacker,
-        Err(failure) => {
+    let mut unpacker =
+        unpack(&app, &pipeline, &query, &mut memory, &mut body).await.inspect_err(|failure| {
             if !query.check {
                 // Log the reason, because a client that is still sending may see only a broken connection.
                 log(format_args!(
@@ -425,9 +406,7 @@ pub(super) async fn restore_pipeline(
                     failure.to_line().trim()
                 ));
             }
-            return Err(failure);
-        }
-    };
+        })?;
     // If the body had no definition, continue, so that `finish` reports that error.
     if query.check && unpacker.definition().is_some() {
         return Ok(StatusCode::NO_CONTENT.into_response());
@@ -502,24 +481,18 @@ async fn add_record(
         let had_definition = unpacker.definition().is_some();
         unpacker.add(&record)?;
         if !had_definition && let Some(definition) = unpacker.definition() {
-            catch_up_for_restore(&app, definition, as_local)?;
+            // Catch up with the cluster's list of pipelines, to tell whether the pipeline exists. Even a
+            // local restore must do so if this server has a replica, which may belong to a deleted pipeline.
+            // Otherwise the restore would report that the pipeline exists, and the client might skip it.
+            if let Some(cluster) = &app.cluster
+                && ((definition.is_replicated() && !as_local) || cluster.replicas.has(&definition.name))
+            {
+                cluster.list.catch_up(&definition.name, "restore the pipeline")?;
+            }
             let _one_at_a_time = app.pipelines.lock_changes();
             app.pipelines.check_restore(definition, as_local)?;
         }
         Ok::<_, ApiError>(unpacker)
     };
     blocking(add).await?
-}
-
-/// Brings this server up to date with the cluster's list of pipelines for this one name, so that a restore
-/// can tell whether the pipeline exists.
-fn catch_up_for_restore(app: &Shared, definition: &Definition, as_local: bool) -> Result {
-    let Some(cluster) = &app.cluster else { return Ok(()) };
-    let will_replicate = definition.is_replicated() && !as_local;
-    // Even a local restore must catch up if this server has a replica, which may belong to a deleted
-    // pipeline. Otherwise the restore would report that the pipeline exists, and the client might skip it.
-    if will_replicate || cluster.replicas.has(&definition.name) {
-        cluster.list.catch_up(&definition.name, "restore the pipeline")?;
-    }
-    Ok(())
 }

@@ -145,8 +145,7 @@ impl<'a> BodyMemory<'a> {
     /// Returns the most memory that one request can get: three quarters of the server's memory budget.
     pub(super) fn max_bytes(&self) -> usize {
         // `share` is what all large requests together normally get. A single request may exceed it.
-        let half_of_budget = self.account().share(Use::Requests);
-        let quarter_of_budget = half_of_budget / 2;
+        let quarter_of_budget = self.account().share(Use::Requests) / 2;
         quarter_of_budget.saturating_mul(3)
     }
 
@@ -180,8 +179,7 @@ impl<'a> BodyMemory<'a> {
     /// until the budget has room, and fails if it gets none.
     pub(super) async fn reserve_total(&mut self, bytes: usize) -> Result {
         // Shrinking needs no wait. Nor do the first `FREE_BYTES`, which the connection has already reserved.
-        let is_already_covered = bytes <= self.bytes || bytes <= FREE_BYTES;
-        if is_already_covered {
+        if bytes <= self.bytes || bytes <= FREE_BYTES {
             self.charge_total(bytes);
             return Ok(());
         }
@@ -190,9 +188,8 @@ impl<'a> BodyMemory<'a> {
     }
 
     async fn grow(&mut self, bytes: usize) -> Result {
-        let is_large = bytes > MAX_SMALL_BYTES;
         // No request can get more than `max_bytes`, so waiting would be useless.
-        if is_large && bytes > self.max_bytes() {
+        if bytes > MAX_SMALL_BYTES && bytes > self.max_bytes() {
             return Err(self.too_large());
         }
         let mut reservation = if self.stays_in_budget_part(bytes)
@@ -322,8 +319,7 @@ impl<'a> BodyMemory<'a> {
             }
             // Most bodies arrive in one chunk, which needs no joining. Reserve `COPIES` times its size all
             // the same, because encoding its events later makes another copy.
-            let is_only_chunk = total_bytes == Some(chunk.len());
-            if is_only_chunk {
+            if total_bytes == Some(chunk.len()) {
                 self.reserve_total(COPIES * received).await?;
                 return Ok(Some(chunk));
             }
@@ -384,8 +380,9 @@ impl Pace {
         let body_bytes = held_bytes / COPIES;
         let min_bytes_per_period = body_bytes / MAX_PERIODS;
         loop {
-            let received = self.finish_period().await;
-            if received < min_bytes_per_period && account.is_contended(budget_part(held_bytes)) {
+            if self.finish_period().await < min_bytes_per_period
+                && account.is_contended(budget_part(held_bytes))
+            {
                 return;
             }
         }
@@ -421,9 +418,8 @@ pub(super) async fn verify_compression(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Body> {
-    let is_small = body.size_hint().exact().is_some_and(|bytes| bytes <= MAX_VERIFIED_BYTES);
     let Some(decompressor) = BodyDecompressor::of(headers)? else { return Ok(body) };
-    if !is_small {
+    if body.size_hint().exact().is_none_or(|bytes| bytes > MAX_VERIFIED_BYTES) {
         return Ok(body);
     }
     let mut memory = BodyMemory::new(app, pipeline, client_address);

@@ -77,9 +77,9 @@ pub(super) async fn change(
     headers: HeaderMap,
     Payload(body): Payload,
 ) -> Result<Response> {
-    let job = move || change_definition(&app, &pipeline, &query, &access, (&headers, &body));
-    let details = blocking(job).await??;
-    Ok(json(&details))
+    Ok(json(
+        &blocking(move || change_definition(&app, &pipeline, &query, &access, (&headers, &body))).await??,
+    ))
 }
 
 /// Gives a pipeline the definition in `body`. Returns the pipeline's details, which also say whether the

@@ -46,7 +46,7 @@ fn describe_cluster(app: &App, access: &Access, cluster: &Cluster) -> ClusterDet
     let gossip_problem = cluster.membership.problem().map(|problem| problem.to_string());
     // Problems and warnings may name any pipeline, so a scoped token sees none.
     let (problems, warnings) = if access.is_scoped() {
-        (Vec::new(), Vec::new())
+        Default::default()
     } else {
         (gossip_problem.into_iter().chain(cluster.problem()).collect(), cluster.warnings())
     };
@@ -280,8 +280,7 @@ pub(super) async fn remove_member(
     let cluster = cluster(&app)?;
     let shared = Arc::clone(&cluster);
     let name = node.clone();
-    let is_removed = blocking(move || shared.remove_server(&name)).await??;
-    if !is_removed {
+    if !blocking(move || shared.remove_server(&name)).await?? {
         let detail = format!("the cluster has no voter `{}`", node.escape_debug());
         return Err(ApiError::not_found(detail).help("GET /api/v1/cluster lists the voters"));
     }

@@ -28,9 +28,7 @@ pub(super) async fn catch_up_with_leader(app: &App, name: &str) -> Result {
     // may have been cut off or paused, and may not know yet that another leader has replaced it.
     let (last_committed, _) =
         cluster.read_index(name).await.map_err(|error| ApiError::later(error.to_string()))?;
-    let hosted = find(app, name)?;
-    let committed_end = || last_committed + 1;
-    wait_for_commit(hosted.pipeline.stream(), committed_end).await
+    wait_for_commit(find(app, name)?.pipeline.stream(), || last_committed + 1).await
 }
 
 /// Waits until a read of this pipeline sees every event that was acknowledged before, on any server.

@@ -33,7 +33,7 @@ enum Comparison {
 /// visible ASCII counts as empty.
 fn joined(headers: &HeaderMap, name: &HeaderName) -> Option<String> {
     let values: Vec<_> = headers.get_all(name).iter().map(|it| it.to_str().unwrap_or_default()).collect();
-    if values.is_empty() { None } else { Some(values.join(",")) }
+    (!values.is_empty()).then(|| values.join(","))
 }
 
 /// Whether a comma-separated list of entity tags has `*` or one of `current`, the response's tags. Quotes are
@@ -56,10 +56,7 @@ impl Conditions {
         }
         let if_match = joined(request.headers(), &IF_MATCH);
         let if_none_match = joined(request.headers(), &IF_NONE_MATCH);
-        if if_match.is_none() && if_none_match.is_none() {
-            return None;
-        }
-        Some(Box::new(Self { if_match, if_none_match }))
+        (if_match.is_some() || if_none_match.is_some()).then(|| Box::new(Self { if_match, if_none_match }))
     }
 
     /// Turns a successful response into 412 if `If-Match` doesn't have its tag, or into 304 if

@@ -139,12 +139,7 @@ impl<R: AsyncRead> Metered<R> {
         // `Take` limits the total of all reads. Setting its limit after each read makes it a limit per read.
         let next_limit = self.max_read_bytes() as u64;
         self.reader.get_mut().set_limit(next_limit);
-        self.count_head(bytes)
-    }
 
-    /// Counts `bytes` that were just read towards the size of the request head, if one is still arriving.
-    /// Reserves memory for a long head, and fails if the budget has no room.
-    fn count_head(&mut self, bytes: usize) -> io::Result<()> {
         let Some(earlier_bytes) = self.head_bytes else { return Ok(()) };
         self.head_bytes = Some(earlier_bytes + bytes);
         // The latest read might hold the end of the head and then a body. Only `earlier_bytes` are sure to
@@ -153,8 +148,11 @@ impl<R: AsyncRead> Metered<R> {
             return Ok(());
         }
         // Hyper keeps the incomplete head in a buffer that grows by doubling, so reserve twice its size.
-        let is_reserved = self.head_memory.try_resize(2 * earlier_bytes);
-        if is_reserved { Ok(()) } else { Err(io::ErrorKind::OutOfMemory.into()) }
+        if self.head_memory.try_resize(2 * earlier_bytes) {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::OutOfMemory.into())
+        }
     }
 }
 

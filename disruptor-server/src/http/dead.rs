@@ -135,26 +135,22 @@ fn to_page(lines: &[u8]) -> Bytes {
 /// Reads the pipeline's dead letters that the query selects, as lines of JSON.
 fn read_lines(hosted: &Hosted, query: &DeadQuery) -> Result<Bytes> {
     let Some(letters) = dead_letters(hosted.pipeline.stream())? else { return Ok(Bytes::new()) };
-    let write_lines = |settlements: &Settlements| write_selected(&letters, settlements, query);
-    let lines_or_error = hosted.settlements.with_current(&letters, write_lines).map_err(unreadable)?;
-    Ok(lines_or_error?.freeze())
-}
-
-/// Returns the dead letters that the query selects, as lines of JSON.
-fn write_selected(letters: &DeadLetters, settlements: &Settlements, query: &DeadQuery) -> Result<BytesMut> {
-    let mut listing = Listing {
-        query,
-        settlements,
-        remaining: query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS)),
-        lines: BytesMut::new(),
-        writer: Writer::new(Frame::Nothing),
+    let write_lines = |settlements: &Settlements| -> Result<_> {
+        let mut listing = Listing {
+            query,
+            settlements,
+            remaining: query.limit.map_or(MAX_LETTERS, |limit| limit.0.min(MAX_LETTERS)),
+            lines: BytesMut::new(),
+            writer: Writer::new(Frame::Nothing),
+        };
+        if query.newest {
+            listing.add_newest_first(&letters)?;
+        } else {
+            listing.add_oldest_first(&letters)?;
+        }
+        Ok(listing.lines.freeze())
     };
-    if query.newest {
-        listing.add_newest_first(letters)?;
-    } else {
-        listing.add_oldest_first(letters)?;
-    }
-    Ok(listing.lines)
+    hosted.settlements.with_current(&letters, write_lines).map_err(unreadable)?
 }
 
 /// The response to a query for dead letters, while it is written.
@@ -173,57 +169,36 @@ impl Listing<'_> {
         let from = self.query.from.map_or(0, |from| from.0 as Sequence);
         let Some(first) = self.first_candidate(from) else { return Ok(()) };
         let Some(last) = self.last_candidate(Sequence::MAX) else { return Ok(()) };
-        letters.read_while(first, |letter| {
-            let has_room = self.add_if_wanted(letter);
-            has_room && letter.number < last
-        })?;
+        letters.read_while(first, |letter| self.add_if_wanted(letter) && letter.number < last)?;
         Ok(())
     }
 
     /// Appends the selected dead letters, newest first, until the response is full.
     fn add_newest_first(&mut self, letters: &DeadLetters) -> Result {
         let newest = letters.len() as Sequence - 1;
-        let mut highest_unread = match &self.query.from {
-            Some(from) => newest.min(from.0 as Sequence),
-            None => newest,
-        };
+        let mut highest_unread = self.query.from.map_or(newest, |from| newest.min(from.0 as Sequence));
         // `letters` can only be read forwards. So step back one block at a time, and reverse each block.
         while let Some(block_last) = self.last_candidate(highest_unread)
             && block_last >= 0
         {
             let block_first = (block_last - BLOCK_LETTERS + 1).max(0);
-            let has_room = self.add_block_in_reverse(letters, block_first, block_last)?;
-            if !has_room {
-                break;
+            // A dead letter is only borrowed while it is read. So first collect the wanted numbers, and then
+            // read each of those dead letters again, in reverse order.
+            let mut wanted = Vec::new();
+            letters.read_while(block_first, |letter| {
+                if self.is_wanted(letter) {
+                    wanted.push(letter.number);
+                }
+                letter.number < block_last
+            })?;
+            for number in wanted.into_iter().rev() {
+                if letters.get(number, |letter| self.add_if_wanted(letter))? != Some(true) {
+                    return Ok(());
+                }
             }
             highest_unread = block_first - 1;
         }
         Ok(())
-    }
-
-    /// Appends the selected dead letters with the numbers from `last` down to `first`. Returns whether the
-    /// response has room for more.
-    fn add_block_in_reverse(
-        &mut self,
-        letters: &DeadLetters,
-        first: Sequence,
-        last: Sequence,
-    ) -> Result<bool> {
-        // A dead letter is only borrowed while it is read. So first collect the wanted numbers, and then read
-        // each of those dead letters again, in reverse order.
-        let mut wanted = Vec::new();
-        letters.read_while(first, |letter| {
-            if self.is_wanted(letter) {
-                wanted.push(letter.number);
-            }
-            letter.number < last
-        })?;
-        for number in wanted.into_iter().rev() {
-            if letters.get(number, |letter| self.add_if_wanted(letter))? != Some(true) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     fn first_candidate(&self, from: Sequence) -> Option<Sequence> {
@@ -241,12 +216,8 @@ impl Listing<'_> {
     }
 
     fn is_wanted(&self, letter: &DeadLetter<'_>) -> bool {
-        if let Some(wanted_stage) = &self.query.stage
-            && wanted_stage != letter.consumer
-        {
-            return false;
-        }
-        self.query.done || self.settlements.find(letter).is_none()
+        self.query.stage.as_ref().is_none_or(|stage| stage == letter.consumer)
+            && (self.query.done || self.settlements.find(letter).is_none())
     }
 
     /// Appends a dead letter if the query selects it. Returns whether the response has room for more.
@@ -292,8 +263,11 @@ impl RequestedLetter {
                 number,
             })
         };
-        let look_up_result = hosted.settlements.with_current(&letters, look_up).map_err(unreadable)?;
-        look_up_result?.ok_or_else(|| letter_not_found(number))
+        hosted
+            .settlements
+            .with_current(&letters, look_up)
+            .map_err(unreadable)??
+            .ok_or_else(|| letter_not_found(number))
     }
 
     /// Publishes the event again under a new sequence, unless it has been resent already. `data` replaces its
@@ -301,7 +275,11 @@ impl RequestedLetter {
     fn resend(&self, hosted: &Hosted, data: &[u8]) -> Result<Published> {
         let stream = hosted.pipeline.stream();
         let correction = if data.is_empty() { None } else { Some(to_json_line(data)?) };
-        if let Some(sequence) = self.earlier_resend(stream) {
+        // A retry within the event's consumer group must not prevent a resend, because the group may have
+        // dropped the retry, for example in a rewind.
+        if let Some(sequence) = self.earlier_resend_or_retry(stream)
+            && !self.is_retry(sequence)
+        {
             correction.iter().try_for_each(|line| ensure_same_correction(stream, sequence, line))?;
             // The earlier request has saved its resend in a note, which may not be replicated yet.
             wait_for_replicated_notes(hosted)?;
@@ -370,14 +348,6 @@ impl RequestedLetter {
         })?;
         let sequence = self.event.sequence;
         Ok(build!(Published { sequence, events: 1, duplicate: false }))
-    }
-
-    /// If the event was resent, returns the event's new sequence. Returns `None` if
-    /// there was no resend, or if the stream has lost the resent event.
-    fn earlier_resend(&self, stream: &Stream) -> Option<Sequence> {
-        // A retry within the event's consumer group must not prevent a resend, because the group may have
-        // dropped the retry, for example in a rewind.
-        self.earlier_resend_or_retry(stream).filter(|sequence| !self.is_retry(*sequence))
     }
 
     /// Returns the sequence of the retry or resend that the letter records. Returns `None` if it records
@@ -465,9 +435,8 @@ pub(super) async fn resend(
 
 /// Puts the data of a correction on one line. Fails if it isn't JSON.
 fn to_json_line(data: &[u8]) -> Result<Vec<u8>> {
-    if let Err(error) = serde_json::from_slice::<IgnoredAny>(data) {
-        return Err(ApiError::bad_request(format!("the new data isn't JSON: {error}")));
-    }
+    serde_json::from_slice::<IgnoredAny>(data)
+        .map_err(|error| ApiError::bad_request(format!("the new data isn't JSON: {error}")))?;
     // JSON strings can't contain raw line breaks, so any line break is just whitespace between tokens.
     let is_break = |byte: &u8| matches!(byte, b'\n' | b'\r');
     Ok(data.iter().map(|byte| if is_break(byte) { b' ' } else { *byte }).collect())

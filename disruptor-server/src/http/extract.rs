@@ -64,14 +64,6 @@ const MAX_PAYLOAD_BYTES: u64 = 2 << 20;
 const NODE_MARKS: &[u8] = b"{[,.=:\n";
 const NODE_BYTES: usize = 1536;
 
-/// Whether the handler for this path may parse the body into a syntax tree, which needs extra memory. Only
-/// the routes of groups and of dead letters are exempt. The body for a dead letter is just event data.
-fn is_parsed_into_tree(path: &str) -> bool {
-    // In `/api/v1/disruptor/PIPELINE/groups/...`, segment 5 is `groups`, because segment 0 is empty.
-    let segment_after_pipeline = path.split('/').nth(5);
-    !matches!(segment_after_pipeline, Some("dead" | "groups"))
-}
-
 impl FromRequest<Shared> for Payload {
     type Rejection = ApiError;
 
@@ -79,7 +71,9 @@ impl FromRequest<Shared> for Payload {
     /// returned bytes are dropped.
     async fn from_request(request: Request, app: &Shared) -> Result<Self> {
         let client_address = *request.extensions().get().expect("the connection has added the caller");
-        let is_parsed = is_parsed_into_tree(request.uri().path());
+        // Only the handlers of groups and of dead letters never parse the body into a syntax tree. In
+        // `/api/v1/disruptor/PIPELINE/groups/...`, segment 5 is `groups`, because segment 0 is empty.
+        let is_parsed = !matches!(request.uri().path().split('/').nth(5), Some("dead" | "groups"));
         // `BodyMemory` charges the memory to a pipeline's account. All `Payload`s share the account named "".
         let no_pipeline = "";
         let mut memory = BodyMemory::new(app, no_pipeline, client_address)

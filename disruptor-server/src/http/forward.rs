@@ -92,11 +92,6 @@ pub(super) fn is_pull(uri: &Uri) -> bool {
     uri.path().ends_with("/pull")
 }
 
-/// Whether this request is a pull that may wait for events.
-fn is_waiting_pull(uri: &Uri) -> bool {
-    is_pull(uri) && uri.query().is_some_and(|query| query.contains("wait="))
-}
-
 pub(super) fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(FORWARDED_FOR)
 }
@@ -156,11 +151,22 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
             Err(failure) => return Some(Detour::Respond(failure.into_response())),
         }
     }
-    if !needs_leader(rule.served_by, cluster, name) || app.pipelines.services().partitions(name).is_some() {
+    let needs_leader = match rule.served_by {
+        ServedBy::Any => false,
+        // If no leader that accepts events is known, this server serves the request itself.
+        ServedBy::LeaderIfAny => cluster.replicas.is_available(name),
+        ServedBy::Leader | ServedBy::Connection | ServedBy::Stages | ServedBy::StagesWithoutRedirect => true,
+    };
+    if !needs_leader || app.pipelines.services().partitions(name).is_some() {
         return None;
     }
     // If the pipeline holds a service's outputs, requests about its stages go to that service's leader.
-    let service = service_in_charge(rule.served_by, app, name);
+    let service = match rule.served_by {
+        ServedBy::Stages | ServedBy::StagesWithoutRedirect => {
+            app.pipelines.get(name).and_then(|it| it.pipeline.spec().service.clone())
+        }
+        _ => None,
+    };
     let led_pipeline = service.as_deref().unwrap_or(name);
     match Leader::find(app, led_pipeline, headers).await {
         Ok(leader) => Some(leader?.detour(rule.served_by, method, uri, headers)),
@@ -174,27 +180,6 @@ pub(super) async fn detour(app: &App, method: &Method, uri: &Uri, headers: &Head
 /// A WebSocket to a service is opened with GET, but it can carry calls, so it doesn't count as a read.
 fn is_read(served_by: ServedBy, method: &Method) -> bool {
     method.is_safe() && served_by != ServedBy::Connection
-}
-
-/// Whether a route of this pipeline must be served by a leader at the moment, and not by just any server.
-fn needs_leader(served_by: ServedBy, cluster: &Cluster, pipeline: &str) -> bool {
-    match served_by {
-        ServedBy::Any => false,
-        // If no leader that accepts events is known, this server serves the request itself.
-        ServedBy::LeaderIfAny => cluster.replicas.is_available(pipeline),
-        ServedBy::Leader | ServedBy::Connection | ServedBy::Stages | ServedBy::StagesWithoutRedirect => true,
-    }
-}
-
-/// Returns the service whose leader must serve this route, or `None` if the pipeline's own leader serves it.
-fn service_in_charge(served_by: ServedBy, app: &App, pipeline: &str) -> Option<String> {
-    match served_by {
-        // If a pipeline belongs to a service, its stages run on that service's leader.
-        ServedBy::Stages | ServedBy::StagesWithoutRedirect => {
-            app.pipelines.get(pipeline).and_then(|it| it.pipeline.spec().service.clone())
-        }
-        ServedBy::Any | ServedBy::Leader | ServedBy::LeaderIfAny | ServedBy::Connection => None,
-    }
 }
 
 /// Whether a request may be redirected to the leader, instead of being forwarded.
@@ -334,7 +319,8 @@ impl Leader {
         let address = self.url_for(request.uri())?;
         let connection = request.extensions_mut().remove::<Connection>();
         if let Some(connection) = &connection
-            && is_waiting_pull(request.uri())
+            && is_pull(request.uri())
+            && request.uri().query().is_some_and(|query| query.contains("wait="))
         {
             // Ending the request closes the connection to the leader, which cancels the pull there. So no
             // events are leased to a worker that has gone.
@@ -449,10 +435,7 @@ impl Leader {
             return (!self.cluster.raft.is_connected(&self.node)).then_some("it is down");
         }
         let leader = self.cluster.replicas.status(&self.pipeline).and_then(|status| status.leader);
-        if leader.as_ref() != Some(&self.node) {
-            return Some("it no longer leads the pipeline");
-        }
-        None
+        (leader.as_ref() != Some(&self.node)).then_some("it no longer leads the pipeline")
     }
 }
 
@@ -507,8 +490,7 @@ async fn pass_back(response: Response<Incoming>, node: String, give_up: GiveUpSi
     let status = response.status();
     let headers = select_headers(response.headers(), &RESPONSE_HEADERS);
     let body = response.into_body();
-    let has_known_length = body.size_hint().exact().is_some();
-    let body = if has_known_length {
+    let body = if body.size_hint().exact().is_some() {
         // Read it whole, so that the client gets an error status if the leader fails midway.
         let whole = tokio::select! {
             biased;

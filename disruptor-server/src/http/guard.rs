@@ -56,17 +56,15 @@ pub(super) fn check<B>(
     // would get the server restarted, or taken out of service.
     if let Some(client) = client
         && Probe::of(request).is_none()
+        && admit(&settings, client, now, 1) == 0
     {
-        let admitted_requests = admit(&settings, client, now, 1);
-        if admitted_requests == 0 {
-            let detail = format!(
-                "more than {} requests a second came from {}",
-                settings.limits.requests_per_second, client.address
-            );
-            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, detail)
-                .help("batch several events into one request")
-                .retry(Duration::from_secs(1)));
-        }
+        let detail = format!(
+            "more than {} requests a second came from {}",
+            settings.limits.requests_per_second, client.address
+        );
+        return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, detail)
+            .help("batch several events into one request")
+            .retry(Duration::from_secs(1)));
     }
     let method = request.method();
     let path = request.uri().path();
@@ -160,8 +158,12 @@ fn authorize(
     // A ticket for a service is valid for all its partitions.
     let whole = |name| if rule.reach == Reach::Service { app.pipelines.services().whole(name) } else { name };
     let whole_name = pipeline.map(whole);
-    let plain_purpose = whole_name.and_then(|name| plain_ticket_purpose(rule.reach, method, name));
-    let user_service = if rule.reach == Reach::Service { whole_name } else { None };
+    // A plain ticket (one that names no user) allows either reading a pipeline, or connecting to a service.
+    let connects = rule.reach == Reach::Service && method.is_safe();
+    let plain_purpose = whole_name
+        .filter(|_| connects || rule.reach == Reach::PipelineOrTicket)
+        .map(|name| ticket_purpose(name, connects));
+    let user_service = whole_name.filter(|_| rule.reach == Reach::Service);
     let tickets = Tickets { plain_purpose: plain_purpose.as_deref(), user_service };
     match identify(policy, credential(headers), tickets) {
         Ok(grant) => access.grant = Some(grant),
@@ -177,14 +179,6 @@ fn authorize(
         }
         _ => access.require_server(),
     }
-}
-
-/// Returns the text that a plain ticket (one that names no user) must be signed for, or `None` if the route
-/// accepts no plain ticket. Such a ticket allows either reading a pipeline, or connecting to a service.
-fn plain_ticket_purpose(reach: Reach, method: &Method, pipeline: &str) -> Option<String> {
-    let reads = reach == Reach::PipelineOrTicket;
-    let connects = reach == Reach::Service && method.is_safe();
-    if reads || connects { Some(ticket_purpose(pipeline, connects)) } else { None }
 }
 
 /// Returns the value of the `Allow` header for a path.
@@ -214,31 +208,21 @@ fn revocation(
     // current role, but no more than `Write`.
     let role =
         if rule.served_by == ServedBy::Connection { access.role().min(Role::Write) } else { rule.role };
-    let loss_of_role = loss_of_role(app, grant, role, pipeline);
-    Some(async move {
-        let Some(expiry) = expiry else { return loss_of_role.await };
-        let time_left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
-        let _ = tokio::time::timeout(time_left, loss_of_role).await;
-    })
-}
-
-/// Returns a future that completes when a token no longer has this role for a pipeline.
-fn loss_of_role(
-    app: &Shared,
-    grant: Arc<Token>,
-    role: Role,
-    pipeline: String,
-) -> impl Future<Output = ()> + use<> {
     let app = Arc::clone(app);
     let mut reloads = app.reloads();
-    async move {
+    let loss_of_role = async move {
         while still_has_role(&app, &grant, role, &pipeline) {
             // An error means that the channel is closed, so that no reload can follow.
             if reloads.changed().await.is_err() {
                 break;
             }
         }
-    }
+    };
+    Some(async move {
+        let Some(expiry) = expiry else { return loss_of_role.await };
+        let time_left = expiry.duration_since(SystemTime::now()).unwrap_or_default();
+        let _ = tokio::time::timeout(time_left, loss_of_role).await;
+    })
 }
 
 /// Whether the holder of `grant` still has `role` for `pipeline`. The settings may have been reloaded since

@@ -44,18 +44,10 @@ fn ranges(headers: &HeaderMap) -> impl Iterator<Item = (&str, f32)> {
     values.flat_map(|value| value.split(',')).map(|range| {
         let mut parts = range.split(';').map(str::trim);
         let media = parts.next().unwrap_or_default();
-        let weight = match parts.find_map(parse_weight) {
-            Some(weight) if (0.0..=1.0).contains(&weight) => weight,
-            _ => 1.0,
-        };
-        (media, weight)
+        let weight =
+            parts.find_map(|part| part.strip_prefix(['q', 'Q'])?.strip_prefix('=')?.parse::<f32>().ok());
+        (media, weight.filter(|weight| (0.0..=1.0).contains(weight)).unwrap_or(1.0))
     })
-}
-
-/// Returns the number in a parameter such as `q=0.5`, or `None` for any other parameter.
-fn parse_weight(parameter: &str) -> Option<f32> {
-    let number = parameter.strip_prefix(['q', 'Q'])?.strip_prefix('=')?;
-    number.parse().ok()
 }
 
 /// Returns the `q` value that `Accept` gives to exactly this media range, or `None` if the range isn't

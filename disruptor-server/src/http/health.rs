@@ -33,33 +33,27 @@ pub(super) async fn health(State(app): State<Shared>, access: Access) -> Respons
     let policy = app.settings();
     // A scoped token sees only the names of its own pipelines. Its holder must not learn other names by
     // omitting the token. So if any token is scoped, a caller without a token sees no names.
-    let has_token = access.grant.is_some();
-    let hides_all_names = !has_token && policy.has_scopes();
+    let hides_all_names = access.grant.is_none() && policy.has_scopes();
     let may_see = |name: &str| !hides_all_names && access.allows(&app, name);
     let mut problems = BTreeMap::new();
     for (name, outage) in app.outages().0 {
         // Anyone can call this route, so the reason is shown only if the server requires no tokens at all.
-        let (name, text) =
-            if policy.tokens.is_empty() { (name, outage.reason) } else { redact_outage(name, may_see) };
+        let (name, text) = if policy.tokens.is_empty() {
+            (name, outage.reason)
+        } else if name == CLUSTER {
+            // `CLUSTER` is a placeholder for all replicated pipelines while their names are unknown, so it
+            // reveals no name.
+            (name, "see the alerts".to_owned())
+        } else if may_see(&name) {
+            // The pipeline's own health route includes the reason, and requires a token.
+            (name, "see the health of the pipeline".to_owned())
+        } else {
+            ("(hidden)".to_owned(), "send a token that covers these pipelines to see their names".to_owned())
+        };
         problems.insert(name, text);
     }
     let status = if problems.is_empty() { app.observer.worst_alert_level() } else { HealthStatus::Critical };
     respond(problems, status)
-}
-
-/// Returns a name and a text to show for the outage of the pipeline `name`. The text omits the reason, and
-/// only says where to find out more. The name is hidden too, unless the caller `may_see` it.
-fn redact_outage(name: String, may_see: impl Fn(&str) -> bool) -> (String, String) {
-    // `CLUSTER` is a placeholder for all replicated pipelines while their names are unknown, so it reveals
-    // no name.
-    if name == CLUSTER {
-        (name, "see the alerts".to_owned())
-    } else if may_see(&name) {
-        // The pipeline's own health route includes the reason, and requires a token.
-        (name, "see the health of the pipeline".to_owned())
-    } else {
-        ("(hidden)".to_owned(), "send a token that covers these pipelines to see their names".to_owned())
-    }
 }
 
 /// Check that the server is alive
@@ -203,8 +197,7 @@ pub(super) async fn pipeline_metrics(
     State(app): State<Shared>,
     Path(pipeline): Path<String>,
 ) -> Result<Response> {
-    let is_embedded = app.observer.embedded_status(&pipeline).is_some();
-    if !is_embedded {
+    if app.observer.embedded_status(&pipeline).is_none() {
         find(&app, &pipeline)?;
     }
     Ok(text_response(app.observer.metrics_of(&|name| name == pipeline)))

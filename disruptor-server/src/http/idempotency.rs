@@ -24,13 +24,8 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>> {
     // The IETF draft for `Idempotency-Key` puts the key in quotes, but most clients omit them. Accept both
     // forms. An empty pair of quotes isn't stripped, so it counts as a key of two characters.
     let between_quotes = key.strip_prefix('"').and_then(|key| key.strip_suffix('"'));
-    let key = match between_quotes {
-        Some("") | None => key,
-        Some(unquoted) => unquoted,
-    };
-    let has_valid_length = (1..=MAX_KEY_BYTES).contains(&key.len());
-    let is_valid = has_valid_length && key.bytes().all(|byte| byte.is_ascii_graphic());
-    if !is_valid {
+    let key = between_quotes.filter(|unquoted| !unquoted.is_empty()).unwrap_or(key);
+    if !(1..=MAX_KEY_BYTES).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
         let detail = "the Idempotency-Key must have 1 to 1,000 ASCII characters, and no spaces";
         return Err(ApiError::invalid_parameter(detail));
     }

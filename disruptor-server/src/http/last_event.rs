@@ -49,7 +49,7 @@ fn parse_id(text: &str) -> Option<LastEvent> {
     };
     let sequence: Sequence = digits.parse().ok()?;
     // A reader that has received no event yet has the id -1.
-    if sequence >= -1 { Some(LastEvent { sequence, time, instance }) } else { None }
+    (sequence >= -1).then_some(LastEvent { sequence, time, instance })
 }
 
 impl fmt::Display for LastEvent {

@@ -268,8 +268,7 @@ pub(super) async fn delete(State(app): State<Shared>, Path(pipeline): Path<Strin
     refuse_deletion_if_service_runs(&app, &pipeline)?;
     let shared = Arc::clone(&app);
     let name = pipeline.clone();
-    let is_deleted = blocking(move || shared.pipelines.delete(&name)).await??;
-    if is_deleted {
+    if blocking(move || shared.pipelines.delete(&name)).await?? {
         return Ok(StatusCode::NO_CONTENT);
     }
     // There was nothing to delete, so find out which error to return.

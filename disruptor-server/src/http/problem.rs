@@ -107,11 +107,9 @@ impl ApiError {
     }
 
     pub(crate) fn into_problem(self) -> Problem {
-        let problem = Problem::new(self.0.detail).code(self.0.code);
-        match self.0.help {
-            Some(help) => problem.help(help),
-            None => problem,
-        }
+        let mut problem = Problem::new(self.0.detail).code(self.0.code);
+        problem.help = self.0.help;
+        problem
     }
 
     pub(crate) fn status(&self) -> u16 {

@@ -96,8 +96,7 @@ where
     // A client that doesn't wait for responses (`has_overlapped`) may have sent more requests, which a
     // stopping server hasn't read. Closing a socket with unread input resets the connection, which can
     // destroy the responses.
-    let may_have_unread_input = app.is_stopping() && path.queue.has_overlapped();
-    if may_have_unread_input { Rest::InputToDiscard } else { Rest::Nothing }
+    if app.is_stopping() && path.queue.has_overlapped() { Rest::InputToDiscard } else { Rest::Nothing }
 }
 
 /// A connection while it is on the fast path.
@@ -126,10 +125,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         loop {
             self.start_requests(gather, context);
             let has_responses = self.collect_responses(context);
-            let has_answered_all = has_responses && self.queue.is_empty();
             let is_closing = self.output.is_closing;
             // If other connections are active, let them build their responses before this one sends.
-            if has_answered_all && !is_closing && gather.yield_if_others_active(context) {
+            if has_responses && self.queue.is_empty() && !is_closing && gather.yield_if_others_active(context)
+            {
                 return Poll::Pending;
             }
             let was_full = !self.output.has_room();
@@ -142,9 +141,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
             if is_output_empty {
                 self.send_timeout = None;
             }
-            let has_made_room = was_full && is_output_empty;
             // Once a request has finished, another may start. Once `output` has room, more responses fit.
-            if has_responses || has_made_room {
+            if has_responses || (was_full && is_output_empty) {
                 continue;
             }
             return self.poll_ending(is_output_empty, context);
@@ -206,8 +204,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         if self.output.is_closing {
             return false;
         }
-        let is_ready = self.queue.poll_ready_for_next(context);
-        is_ready && (self.queue.is_empty() || !self.app.is_stopping())
+        self.queue.poll_ready_for_next(context) && (self.queue.is_empty() || !self.app.is_stopping())
     }
 
     /// Returns whether there are bytes that are worth parsing. Reads from the socket if the buffer has no
@@ -256,9 +253,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
     #[inline]
     fn poll_deadline(&mut self, is_output_empty: bool, context: &mut Context<'_>) -> Poll<Ending> {
         let mut deadline = self.last_request + self.max_pause;
-        let awaits_rest_of_request = is_output_empty && !self.input.buffer.is_empty();
-        if awaits_rest_of_request {
-            deadline = self.begin_wait_for_rest() + MAX_INCOMPLETE_TIME;
+        if is_output_empty && !self.input.buffer.is_empty() {
+            // An older time belongs to an earlier request, which has started by now.
+            self.incomplete_since.take_if(|since| *since < self.last_request);
+            deadline = *self.incomplete_since.get_or_insert_with(Instant::now) + MAX_INCOMPLETE_TIME;
             // The timer may still be set to a later deadline, and would then fire too late.
             if self.timer.deadline().into_std() > deadline {
                 self.timer.as_mut().reset(deadline.into());
@@ -275,19 +273,6 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> FastPath<'a, S> {
         }
         Poll::Pending
     }
-
-    /// Returns the time since which the server has been waiting for the rest of an incomplete request. The
-    /// first call for each such request records the current time.
-    #[inline]
-    fn begin_wait_for_rest(&mut self) -> Instant {
-        let since = match self.incomplete_since {
-            Some(since) if since >= self.last_request => since,
-            // No time is recorded, or the time belongs to an earlier request, which has started by now.
-            _ => Instant::now(),
-        };
-        self.incomplete_since = Some(since);
-        since
-    }
 }
 
 /// Why the fast path ends.
@@ -301,8 +286,8 @@ enum Ending {
 
 /// Whether a request reads what the requests before it have written, and so must wait for their responses.
 fn needs_earlier_results(request: &Request<Bytes>) -> bool {
-    let service_target = parse_service_target(request.uri().path());
-    let is_query = matches!(service_target, Some(Target { route: Route::Query(_), .. }));
+    let is_query =
+        matches!(parse_service_target(request.uri().path()), Some(Target { route: Route::Query(_), .. }));
     // `If-Match` makes a publish depend on which event is the pipeline's last.
     let is_conditional = || request.headers().contains_key(IF_MATCH);
     // The response to a publish without events names the last committed event. The body isn't parsed yet, so

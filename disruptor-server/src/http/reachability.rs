@@ -23,18 +23,6 @@ pub(super) async fn unreachable_leaders(app: &App) -> Vec<Alert> {
     if cluster.settings.redirect == Some(true) {
         return Vec::new();
     }
-    let mut checks = Vec::new();
-    for (leader, url) in urls_of_other_leaders(cluster) {
-        checks.push(async move {
-            let reason = call(app, cluster, &url).await.err()?;
-            Some(alert(&leader, &url, &reason))
-        });
-    }
-    join_all(checks).await.into_iter().flatten().collect()
-}
-
-/// Returns the URL of each other server that leads a pipeline, by the server's name.
-fn urls_of_other_leaders(cluster: &Cluster) -> BTreeMap<String, String> {
     let mut urls = BTreeMap::new();
     for status in cluster.all_statuses().into_values() {
         if let Some(leader) = status.leader
@@ -44,7 +32,11 @@ fn urls_of_other_leaders(cluster: &Cluster) -> BTreeMap<String, String> {
             urls.entry(leader).or_insert_with_key(|leader| reachable_url(cluster, leader, &url));
         }
     }
-    urls
+    let checks = urls.into_iter().map(|(leader, url)| async move {
+        let reason = call(app, cluster, &url).await.err()?;
+        Some(alert(&leader, &url, &reason))
+    });
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Sends a request in the way that a forwarded one takes. A response with any status is a success.

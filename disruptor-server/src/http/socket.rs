@@ -61,12 +61,9 @@ fn limit_unsent_bytes(stream: &TcpStream, max_bytes: usize) {
 fn poll_writable(stream: &TcpStream, context: &mut Context<'_>) -> Poll<()> {
     loop {
         let readiness = ready!(stream.poll_write_ready(context));
-        if readiness.is_err() {
-            return Poll::Ready(());
-        }
         // Tokio considers a socket writable until a write has blocked, so ask the kernel too. If it
         // disagrees, `try_io` clears tokio's readiness, so that the next round waits.
-        if stream.try_io(Interest::WRITABLE, || check_writable(stream)).is_ok() {
+        if readiness.is_err() || stream.try_io(Interest::WRITABLE, || check_writable(stream)).is_ok() {
             return Poll::Ready(());
         }
     }

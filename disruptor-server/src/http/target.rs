@@ -9,8 +9,7 @@ use crate::services::is_plain_name;
 /// no query string.
 pub(super) fn parse_publish_target(target: &str) -> Option<&str> {
     let name = target.strip_prefix("/api/v1/disruptor/")?.strip_suffix("/events")?;
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
-    if is_plain && !name.is_empty() { Some(name) } else { None }
+    is_plain_name(name).then_some(name)
 }
 
 /// Whether `path` is one of the two routes for a pipeline's events, which support `If-Match`. The method
@@ -42,10 +41,7 @@ pub(super) fn parse_service_target(target: &str) -> Option<Target<'_>> {
     let route = match rest {
         "call" => Route::Call,
         "query" => Route::Query(None),
-        _ => match rest.strip_prefix("query/") {
-            Some(name) if is_plain_name(name) => Route::Query(Some(name)),
-            _ => return None,
-        },
+        _ => Route::Query(Some(rest.strip_prefix("query/").filter(|name| is_plain_name(name))?)),
     };
-    if is_plain_name(service) { Some(Target { service, route }) } else { None }
+    is_plain_name(service).then_some(Target { service, route })
 }

@@ -81,7 +81,18 @@ pub(super) async fn create_ticket(
     // `as_secs` rounds down, so `+ 1` keeps the ticket valid for at least `ttl_seconds`.
     let expiry = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() + ttl_seconds + 1;
     let ticket = match grant {
-        Some(grant) => sign_ticket(app, grant, &pipeline, query, expiry).await?,
+        Some(grant) => {
+            // A ticket for an end user always covers the whole service.
+            let only_connects = query.connect == Some(true) && query.subject.is_none();
+            let purpose = ticket_purpose(&pipeline, only_connects);
+            let issue =
+                move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);
+            // This may block, because the first ticket can write the signing secret to the disk.
+            let issued = blocking(issue).await?;
+            issued.map_err(|error| {
+                ApiError::later(format!("cannot store the secret that signs tickets: {error}"))
+            })?
+        }
         // A server without tokens ignores tickets, so the same web page works with and without tokens.
         None => "unused".to_owned(),
     };
@@ -117,23 +128,6 @@ fn check_pipeline(app: &Shared, pipeline: &str, query: &TicketQuery) -> Result {
         service_of(&hosted)?;
     }
     Ok(())
-}
-
-/// Returns a signed ticket that stands in for the token that `grant` describes. `expiry` is in Unix seconds.
-async fn sign_ticket(
-    app: Shared,
-    grant: Arc<Token>,
-    pipeline: &str,
-    query: TicketQuery,
-    expiry: u64,
-) -> Result<String> {
-    // A ticket for an end user always covers the whole service.
-    let only_connects = query.connect == Some(true) && query.subject.is_none();
-    let purpose = ticket_purpose(pipeline, only_connects);
-    let issue = move || app.settings().ticket_keys.issue(&grant, &purpose, query.subject.as_deref(), expiry);
-    // This may block, because the first ticket can write the signing secret to the disk.
-    let issued = blocking(issue).await?;
-    issued.map_err(|error| ApiError::later(format!("cannot store the secret that signs tickets: {error}")))
 }
 
 /// Checks that the request's token may issue tickets for end users, and that `subject` is a valid user name.

@@ -51,7 +51,7 @@ pub(super) async fn overview(
     // A starting server lists only some of its pipelines.
     app.pipelines.wait_while_opening().await;
     // A server without tokens checks no access, so the caller has no role to show.
-    let role = if app.settings().tokens.is_empty() { None } else { Some(access.role().to_string()) };
+    let role = (!app.settings().tokens.is_empty()).then(|| access.role().to_string());
     let mut overview = evaluate(&app, &access, overrides).await?;
     overview.role = role;
     Ok(json(&overview))
@@ -150,8 +150,7 @@ pub(super) async fn pipeline_history(
 ) -> Result<Response> {
     // A program that embeds the server may have its own agents and `disruptor!` pipelines. They have a
     // history too, but `find` would refuse their names, because it knows only served pipelines.
-    let is_embedded = app.observer.embedded_status(&pipeline).is_some();
-    if !is_embedded {
+    if app.observer.embedded_status(&pipeline).is_none() {
         // This only checks that the server has such a pipeline.
         find(&app, &pipeline)?;
     }

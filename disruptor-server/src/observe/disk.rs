@@ -59,6 +59,5 @@ pub(super) fn used_bytes(directory: &Path) -> u64 {
         Err(_) => 0,
     };
     let Ok(entries) = fs::read_dir(directory) else { return 0 };
-    let readable_entries = entries.flatten();
-    readable_entries.map(bytes).sum()
+    entries.flatten().map(bytes).sum()
 }

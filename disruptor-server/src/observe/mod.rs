@@ -157,8 +157,7 @@ impl Observer {
         let sources = self.sources().into_iter().filter(|(name, _)| is_wanted(name));
         let mut samples: Vec<_> = sources.map(|(name, source)| source.sample(&name)).collect();
         for name in self.pipelines.failures().into_keys().filter(|name| is_wanted(name)) {
-            let is_sampled = samples.iter().any(|sample| sample.status.name == name);
-            if !is_sampled {
+            if !samples.iter().any(|sample| sample.status.name == name) {
                 samples.push(Sample { is_closed: true, ..Sample::new(closed_status(name)) });
             }
         }
@@ -173,14 +172,26 @@ impl Observer {
     pub(crate) fn evaluate(&self, overrides: &AlertOverrides) -> Overview {
         // Lock before sampling, so that concurrent evaluations give the rules their readings in order.
         let mut rules = lock(&self.alert_rules);
-        let observed = self.observe();
+        let mut observed = self.observe();
         let now = SystemTime::now();
         let mut alerts = rules.update(&observed, Instant::now(), now);
         lock(&self.last_alerts).clone_from(&alerts);
         if *overrides != AlertOverrides::default() {
             alerts = rules.alerts_for_client(&observed, overrides, now);
         }
-        self.overview(observed, alerts)
+        // If a pipeline is closed but has no outage, its leader is changing. Omit such a pipeline, because it
+        // has no status to show.
+        observed
+            .samples
+            .retain(|sample| !sample.is_closed || sample.status.state == PipelineState::Unavailable);
+        let mut pipelines: Vec<_> = observed.samples.into_iter().map(|sample| sample.status).collect();
+        for pipeline in &mut pipelines {
+            pipeline.scrub = observed.scrubs.get(&pipeline.name).map(ScrubState::status);
+        }
+        let scrub = Some(ScrubState::total(&observed.scrubs).status());
+        let mut overview = build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines, scrub });
+        lock(&self.disk).add_to(&mut overview);
+        overview
     }
 
     /// Gathers everything that the alert rules judge.
@@ -190,7 +201,22 @@ impl Observer {
         let space = disk::space(self.pipelines.directory());
         let limits = lock(&self.limits).clone();
         let mut observed = Observed { samples, outages, space, limits, ..Observed::default() };
-        self.observe_letters(&mut observed);
+        for hosted in self.pipelines.list() {
+            let name = hosted.pipeline.spec().name.clone();
+            match hosted.settlements.open_letters() {
+                Ok(Some(letters)) => {
+                    observed.letters.insert(name, letters);
+                }
+                Ok(None) => {}
+                Err(error) => {
+                    // Reading also fails if the pipeline has just been closed. So report the error only if
+                    // this same pipeline is still hosted.
+                    if self.pipelines.get(&name).is_some_and(|now| Arc::ptr_eq(&now, &hosted)) {
+                        observed.unreadable_letters.insert(name, error.to_string());
+                    }
+                }
+            }
+        }
         if let Some(cluster) = &self.cluster {
             observe_cluster(cluster, &mut observed);
         }
@@ -215,46 +241,6 @@ impl Observer {
         observed.has_failed_reload = *lock(&self.has_failed_reload);
         observed.scrubs = self.scrubs.records();
         observed
-    }
-
-    /// Adds a summary of each pipeline's open dead letters, or the error from reading them.
-    fn observe_letters(&self, observed: &mut Observed) {
-        for hosted in self.pipelines.list() {
-            let name = hosted.pipeline.spec().name.clone();
-            match hosted.settlements.open_letters() {
-                Ok(Some(letters)) => {
-                    observed.letters.insert(name, letters);
-                }
-                Ok(None) => {}
-                Err(error) => {
-                    // Reading also fails if the pipeline has just been closed. So report the error only if
-                    // this same pipeline is still hosted.
-                    let is_hosted = self.pipelines.get(&name).is_some_and(|now| Arc::ptr_eq(&now, &hosted));
-                    if is_hosted {
-                        observed.unreadable_letters.insert(name, error.to_string());
-                    }
-                }
-            }
-        }
-    }
-
-    /// Combines an observation and its alerts with the last measurement of the disk.
-    fn overview(&self, mut observed: Observed, alerts: Vec<Alert>) -> Overview {
-        // If a pipeline is closed but has no outage, its leader is changing. Omit such a pipeline, because it
-        // has no status to show.
-        observed.samples.retain(|sample| {
-            let has_outage = sample.status.state == PipelineState::Unavailable;
-            let is_in_handover = sample.is_closed && !has_outage;
-            !is_in_handover
-        });
-        let mut pipelines: Vec<_> = observed.samples.into_iter().map(|sample| sample.status).collect();
-        for pipeline in &mut pipelines {
-            pipeline.scrub = observed.scrubs.get(&pipeline.name).map(ScrubState::status);
-        }
-        let scrub = Some(ScrubState::total(&observed.scrubs).status());
-        let mut overview = build!(Overview { status: HealthStatus::of(&alerts), alerts, pipelines, scrub });
-        lock(&self.disk).add_to(&mut overview);
-        overview
     }
 
     /// Returns the level of the most severe alert at the last evaluation.

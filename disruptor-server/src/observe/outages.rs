@@ -6,7 +6,6 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use disruptor_api::PipelineStatus;
-use disruptor_cluster::replication::Status;
 use disruptor_engine::replica::Mirror;
 
 use crate::cluster::Cluster;
@@ -63,15 +62,6 @@ struct Grace {
     checked_at: Instant,
 }
 
-impl Grace {
-    /// Returns the grace period that is left at `now`. Time with a problem uses the period up, and time
-    /// without one restores it.
-    fn left_at(&self, now: Instant) -> Duration {
-        let elapsed = now.saturating_duration_since(self.checked_at);
-        if self.has_problem { self.left.saturating_sub(elapsed) } else { GRACE_TIME.min(self.left + elapsed) }
-    }
-}
-
 /// Whether a replicated pipeline has a grace period.
 #[derive(Clone, Copy, Debug)]
 enum GraceState {
@@ -87,7 +77,14 @@ impl GraceState {
         let left = match self {
             Self::Starting if has_problem => return Self::Starting,
             Self::Starting => GRACE_TIME,
-            Self::Running(grace) => grace.left_at(now),
+            Self::Running(grace) => {
+                let elapsed = now.saturating_duration_since(grace.checked_at);
+                if grace.has_problem {
+                    grace.left.saturating_sub(elapsed)
+                } else {
+                    GRACE_TIME.min(grace.left + elapsed)
+                }
+            }
         };
         Self::Running(Grace { left, has_problem, checked_at: now })
     }
@@ -102,10 +99,6 @@ impl GraceState {
 struct LastCheck(Option<BTreeMap<String, GraceState>>);
 
 impl LastCheck {
-    fn has_replica(&self, name: &str) -> bool {
-        self.0.as_ref().is_some_and(|grace_states| grace_states.contains_key(name))
-    }
-
     /// Returns the state of a replica's grace period as of the last check.
     fn grace_state_of(&self, name: &str, now: Instant) -> GraceState {
         // Before the first check, every replica is `Starting`, and so has no grace period.
@@ -187,8 +180,9 @@ impl Detector {
         let mut outages = BTreeMap::new();
         for (name, reason) in unopened {
             // A replica that isn't running is missing from `replicated`, but the last check may have seen it.
-            let is_replica = replicated.contains_key(&name) || last_check.has_replica(&name);
-            if is_replica {
+            if replicated.contains_key(&name)
+                || last_check.0.as_ref().is_some_and(|it| it.contains_key(&name))
+            {
                 // A replica closes briefly whenever its leader or its definition changes. So being closed is
                 // a problem with a grace period. If the replica has a problem already, keep that one.
                 let problem = replicated.entry(name).or_default();
@@ -232,34 +226,25 @@ fn replica_problems(cluster: &Cluster) -> BTreeMap<String, Option<String>> {
     let mut replicated = BTreeMap::new();
     // Check this before `statuses`. In the other order, a replica could open between the two calls. The
     // result would then have neither an entry for that replica nor the entry `CLUSTER`.
-    let is_opening_replicas = !cluster.list.has_tried();
-    if is_opening_replicas {
+    if !cluster.list.has_tried() {
         replicated.insert(CLUSTER.to_owned(), Some("the server is opening its replicas".to_owned()));
     }
     for (name, status) in cluster.replicas.statuses() {
-        let reason = why_unavailable(status);
+        let reason = status.problem.unwrap_or_else(|| match status.leader {
+            Some(leader) => {
+                format!("its leader `{leader}` takes no events, or this replica doesn't follow it yet")
+            }
+            None => "no server leads it".to_owned(),
+        });
         // `is_available` decides, and the status only supplies the reason. A leader may report a problem and
         // still accept events.
-        let problem = if cluster.replicas.is_available(&name) { None } else { Some(reason) };
+        let problem = (!cluster.replicas.is_available(&name)).then_some(reason);
         replicated.insert(name, problem);
     }
     if replicated.is_empty() {
         replicated.insert(CLUSTER.to_owned(), cluster.problem());
     }
     replicated
-}
-
-/// Explains from its status why a replica takes no events, assuming that it takes none.
-fn why_unavailable(status: Status) -> String {
-    if let Some(problem) = status.problem {
-        return problem;
-    }
-    match status.leader {
-        Some(leader) => {
-            format!("its leader `{leader}` takes no events, or this replica doesn't follow it yet")
-        }
-        None => "no server leads it".to_owned(),
-    }
 }
 
 #[cfg(test)]

@@ -74,10 +74,9 @@ impl ScrubState {
         self.make_next_pass_due();
         // Two errors don't count as a failed pass. Damage is reported by the stream itself, and `Fenced` only
         // means that the stream was closed.
-        if error.damage().is_some() || matches!(error, Error::Fenced) {
-            return;
+        if error.damage().is_none() && !matches!(error, Error::Fenced) {
+            self.count_failed_pass(&error.to_string());
         }
-        self.count_failed_pass(&error.to_string());
     }
 
     /// Counts a failed pass. From `MAX_FAILED_PASSES` in a row on, the error is reported as damage.
@@ -110,18 +109,12 @@ impl ScrubState {
             log(format_args!("{}: {repair}", subject(name)));
             self.add_repairs(1, repair);
         }
-        self.add_replica_repairs(name, replica.repairs, replica.last_repair);
-    }
-
-    /// Records the repairs that a replica has made since its last report. `total` is the replica's own count,
-    /// and `last` describes its latest repair.
-    fn add_replica_repairs(&mut self, name: &str, total: u64, last: Option<String>) {
         // The replica's count begins again at 0 with each change of the pipeline's definition. So a lower
         // total means that all its repairs are new.
-        let added = total.checked_sub(self.replica_repairs).unwrap_or(total);
-        self.replica_repairs = total;
+        let added = replica.repairs.checked_sub(self.replica_repairs).unwrap_or(replica.repairs);
+        self.replica_repairs = replica.repairs;
         if added > 0
-            && let Some(repair) = last
+            && let Some(repair) = replica.last_repair
         {
             // A pipeline's replica has already logged its repair.
             if name == CLUSTER {
@@ -140,10 +133,8 @@ impl ScrubState {
         // An earlier difference is cleared only if this pass has compared all events, because an uncompared
         // event could still differ.
         self.uncompared_events = pass.uncompared_events;
-        if pass.difference.is_some() {
+        if pass.difference.is_some() || pass.uncompared_events == 0 {
             self.difference = pass.difference;
-        } else if pass.uncompared_events == 0 {
-            self.difference = None;
         }
         let is_incomplete = matches!(other_files, OtherFiles::Unchecked | OtherFiles::Unreadable(_));
         // `Damaged` needs no case here, because `is_due` is always true for a damaged pipeline.
@@ -321,22 +312,12 @@ impl Observer {
             // Retry even if `options` turn the scrub off.
             self.retry_failed_pipelines();
             let options = *lock(&self.scrubs.options);
-            if let Err(Stopped) = self.run_due_passes(options, stopped) {
+            let due = self.scrubs.due_pipelines(options.interval.0);
+            if options.rate.0 > 0 && due.iter().try_for_each(|name| self.run_pass(name, stopped)).is_err() {
                 return;
             }
             delay = options.interval.0.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL);
         }
-    }
-
-    /// Runs one pass over each pipeline that is due now, unless a rate of 0 has turned the scrub off.
-    fn run_due_passes(&self, options: ScrubOptions, stopped: &Receiver<()>) -> Result<(), Stopped> {
-        let due = self.scrubs.due_pipelines(options.interval.0);
-        if options.rate.0 > 0 {
-            for name in &due {
-                self.run_pass(name, stopped)?;
-            }
-        }
-        Ok(())
     }
 
     /// Runs one pass over the pipeline `name`, and adds the result to the pipeline's record.
@@ -374,9 +355,7 @@ impl Observer {
                 Ok(None) => return Ok(Some(pass)),
                 Err(error) => {
                     // A change of leader closes the stream. The pass then continues on the reopened stream.
-                    let was_closed = matches!(error, Error::Fenced);
-                    let has_resumed = was_closed && self.resume_once_reopened(name, scrub, stopped)?;
-                    if has_resumed {
+                    if matches!(error, Error::Fenced) && self.resume_once_reopened(name, scrub, stopped)? {
                         continue;
                     }
                     self.scrubs.update(name, |record| record.add_stream_error(&error));
@@ -400,8 +379,7 @@ impl Observer {
                 }
             }
             self.scrubs.update(name, |record| record.read_bytes += scrubbed.bytes);
-            let is_scrub_enabled = self.throttle(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)?;
-            if !is_scrub_enabled {
+            if !self.throttle(scrubbed.bytes.max(MIN_STEP_BYTES), stopped)? {
                 return Ok(None);
             }
         }
@@ -502,10 +480,7 @@ impl Observer {
         if replica.scrubbed_at.is_some_and(|began| began >= since) {
             return OtherFiles::Intact;
         }
-        match replica.scrub_failure {
-            Some(error) => OtherFiles::Unreadable(error),
-            None => OtherFiles::Unchecked,
-        }
+        replica.scrub_failure.map_or(OtherFiles::Unchecked, OtherFiles::Unreadable)
     }
 
     /// Checks the files of a pipeline that aren't part of its stream: its definition, and its inputs'

@@ -1,7 +1,6 @@
 //! The background thread that evaluates the alerts, records the history and measures disk use, and the one
 //! that scrubs.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
@@ -77,30 +76,6 @@ impl Drop for MonitoringThreads {
     }
 }
 
-/// The files of a source.
-struct Files {
-    source: String,
-    directory: PathBuf,
-    /// Their size, if the source has been idle since it was last measured.
-    known_bytes: Option<u64>,
-}
-
-impl Files {
-    /// Returns the source's name and the size of its files. Reads the disk only if the size isn't known.
-    fn measure(self) -> (String, u64) {
-        let bytes = self.known_bytes.unwrap_or_else(|| disk::used_bytes(&self.directory));
-        (self.source, bytes)
-    }
-}
-
-/// Returns a source's size from the `previous` measurement, or `None` if the source must be measured again.
-/// The size is still right if the source has been idle since before that measurement began.
-fn unchanged_bytes(previous: &DiskUse, source: &str, idle_since: Option<Instant>) -> Option<u64> {
-    let measured_at = previous.began?.last;
-    let has_stayed_idle = idle_since.is_some_and(|since| since < measured_at);
-    if has_stayed_idle { previous.bytes_by_source.get(source).copied() } else { None }
-}
-
 /// When the periodic jobs are due.
 struct Timetable {
     /// When the history got its last point.
@@ -143,7 +118,12 @@ impl Observer {
     fn run_due_jobs(&self, timetable: &mut Timetable) {
         let now = Instant::now();
         if now >= timetable.next_point {
-            self.record_history_point(now - timetable.recorded_at);
+            // Record nothing while the server is starting. The history would drop the pipelines that aren't
+            // open yet, as if they had been deleted.
+            if !self.pipelines.is_opening() {
+                let samples = self.samples(&Outages::default(), |_| true);
+                lock(&self.history).record(SystemTime::now(), now - timetable.recorded_at, &samples);
+            }
             timetable.recorded_at = now;
             timetable.next_point = Instant::now() + MetricsHistory::until_next_point(SystemTime::now());
 
@@ -180,46 +160,38 @@ impl Observer {
         self.evaluate(&AlertOverrides::default());
     }
 
-    /// Adds a point to the history of each source. `elapsed` is the time since the previous point.
-    fn record_history_point(&self, elapsed: Duration) {
-        // Record nothing while the server is starting. The history would drop the pipelines that aren't open
-        // yet, as if they had been deleted.
-        if self.pipelines.is_opening() {
-            return;
-        }
-        let samples = self.samples(&Outages::default(), |_| true);
-        lock(&self.history).record(SystemTime::now(), elapsed, &samples);
-    }
-
     /// Measures the free disk space, and the size of the files of each monitored source, such as a pipeline.
     /// An idle source keeps its previous size, and is measured again only every `IDLE_DISK_INTERVAL`.
     fn measure_disk(&self) {
         let now = Instant::now();
-        let previous = self.reusable_disk_use(now);
+        let mut previous = lock(&self.disk).clone();
+        if previous.began.is_none_or(|began| now - began.last_with_idle >= IDLE_DISK_INTERVAL) {
+            previous = DiskUse::default();
+        }
         // `files` holds no reference to a source, so a deleted pipeline can close while the disk is read.
         let mut files = Vec::new();
         for (name, source) in self.sources() {
-            let known_bytes = unchanged_bytes(&previous, &name, source.idle_since());
+            // A size is still right if its source has been idle since before that measurement began.
+            let has_stayed_idle =
+                source.idle_since().zip(previous.began).is_some_and(|(since, began)| since < began.last);
+            let known_bytes = previous.bytes_by_source.get(&name).copied().filter(|_| has_stayed_idle);
             if let Some(directory) = source.directory() {
-                files.push(Files { source: name, directory, known_bytes });
+                files.push((name, directory, known_bytes));
             }
         }
         // The idle sources keep their sizes, so keep the time at which those sizes were measured.
         let idle_sources_measured_at = previous.began.map_or(now, |began| began.last_with_idle);
         let measured = DiskUse {
             space: disk::space(self.pipelines.directory()),
-            bytes_by_source: files.into_iter().map(Files::measure).collect(),
+            bytes_by_source: files
+                .into_iter()
+                .map(|(name, directory, known_bytes)| {
+                    (name, known_bytes.unwrap_or_else(|| disk::used_bytes(&directory)))
+                })
+                .collect(),
             began: Some(Began { last: now, last_with_idle: idle_sources_measured_at }),
         };
         *lock(&self.disk) = measured;
-    }
-
-    /// Returns the previous measurement, so that the caller can reuse the sizes of idle sources. Once those
-    /// sizes are `IDLE_DISK_INTERVAL` old, it returns an empty measurement, so that all sources are measured.
-    fn reusable_disk_use(&self, now: Instant) -> DiskUse {
-        let previous = lock(&self.disk).clone();
-        let is_recent = previous.began.is_some_and(|began| now - began.last_with_idle < IDLE_DISK_INTERVAL);
-        if is_recent { previous } else { DiskUse::default() }
     }
 
     /// Saves the history, so that a restart doesn't lose it.

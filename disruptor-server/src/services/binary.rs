@@ -18,17 +18,6 @@ pub(super) struct BinaryFormat<D: Declaration> {
     is_stored_as_sent: OnceLock<bool>,
 }
 
-fn invalid_input(error: BoxError) -> RequestError {
-    RequestError::Invalid(format!(
-        "the binary input is invalid ({error}): postcard has no names, so the client needs the service's \
-         own type, without serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`"
-    ))
-}
-
-fn stored_as_json(reason: &str) -> RequestError {
-    RequestError::Invalid(format!("the input can't be binary, because {reason}"))
-}
-
 impl<D: Declaration> BinaryFormat<D> {
     pub(super) fn new() -> Self
     where
@@ -49,11 +38,15 @@ impl<D: Declaration> BinaryFormat<D> {
         connection: &'a mut Connection<D>,
         body: &'a [u8],
     ) -> Result<&'a [u8], RequestError> {
-        let input = (self.parse)(body).map_err(invalid_input)?;
+        let input = (self.parse)(body).map_err(|error| {
+            RequestError::Invalid(format!(
+                "the binary input is invalid ({error}): postcard has no names, so the client needs the \
+                 service's own type, without serde's `tag`, `untagged`, `flatten` or `skip_serializing_if`"
+            ))
+        })?;
         // The log stores a type with `stored_as_binary!(unchecked: …)` as postcard, and doesn't check it. So
         // `body` can go into the log as it is.
-        let is_stored_as_sent = *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input));
-        if is_stored_as_sent {
+        if *self.is_stored_as_sent.get_or_init(|| Binary::is_stored_unchecked(&input)) {
             return Ok(body);
         }
         // For any other type, `connection.encode` encodes `input` again, and checks that it reads back the
@@ -62,7 +55,7 @@ impl<D: Declaration> BinaryFormat<D> {
             Ok(encoded) => Ok(encoded?),
             // The log stores this type as JSON, so only the JSON was checked. The client's postcard might
             // still have been misread, so refuse the call.
-            Err(reason) => Err(stored_as_json(reason)),
+            Err(reason) => Err(RequestError::Invalid(format!("the input can't be binary, because {reason}"))),
         }
     }
 

@@ -174,18 +174,6 @@ impl<D: Declaration> TypedCalls<D> {
         Ok(self.connection.admit(&mut self.staged_inputs, start)?)
     }
 
-    /// Returns the sequence of the next outcome that will be written, or `None` if no outcome is waiting.
-    /// Private messages with lower sequences must be written before that outcome.
-    #[inline]
-    fn next_reply_sequence(&self) -> Option<Sequence> {
-        let (_, outcome) = self.outcomes.front()?;
-        match outcome {
-            Ok(answer) => Some(answer.sequence),
-            // An error has no sequence, and is written without waiting for any private message.
-            Err(_) => Some(BEFORE_ALL_MESSAGES),
-        }
-    }
-
     /// Appends the private messages that are due before the next reply, until `outgoing` reaches `max_bytes`.
     ///
     /// Returns whether any was due. If so, more may be due, and the caller should call this again.
@@ -193,7 +181,11 @@ impl<D: Declaration> TypedCalls<D> {
     fn write_private_messages(&mut self, outgoing: &mut Vec<u8>, max_bytes: usize) -> bool {
         // A message is due if its sequence is below `next_reply`. If no reply is waiting, `next_reply` is
         // `None`, and the connection uses its own limit, so that no message overtakes a reply.
-        let next_reply = self.next_reply_sequence();
+        // An error has no sequence, and is written without waiting for any private message.
+        let next_reply = self
+            .outcomes
+            .front()
+            .map(|(_, outcome)| outcome.as_ref().map_or(BEFORE_ALL_MESSAGES, |answer| answer.sequence));
         if !self.connection.has_messages(next_reply) {
             return false;
         }

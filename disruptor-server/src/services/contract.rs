@@ -151,7 +151,11 @@ fn is_any_written_differently(read: &Map<String, Value>, written: &Map<String, V
 fn finalize_schemas(mut value: Value, final_name: &dyn Fn(&str) -> String) -> Value {
     change_recursively(&mut value, &|part: &mut Value| {
         replace_pattern_properties(part);
-        finalize_reference(part, final_name);
+        if let Some(Value::String(reference)) = part.get("$ref")
+            && let Some(name) = reference.strip_prefix(TEMPORARY_PREFIX)
+        {
+            part["$ref"] = format!("{SCHEMAS_PREFIX}{}", final_name(name)).into();
+        }
     });
     value
 }
@@ -164,16 +168,6 @@ fn change_recursively(value: &mut Value, change: &dyn Fn(&mut Value)) {
         _ => {}
     }
     change(value);
-}
-
-/// If `value` is a reference to `#/written/NAME`, makes it point to `#/components/schemas/FINAL`, where
-/// `FINAL` is what `final_name` returns for `NAME`.
-fn finalize_reference(value: &mut Value, final_name: &dyn Fn(&str) -> String) {
-    if let Some(Value::String(reference)) = value.get("$ref")
-        && let Some(name) = reference.strip_prefix(TEMPORARY_PREFIX)
-    {
-        value["$ref"] = format!("{SCHEMAS_PREFIX}{}", final_name(name)).into();
-    }
 }
 
 /// Rewrites a map's schema from `patternProperties` to `propertyNames`, and leaves any other value alone.
@@ -247,8 +241,7 @@ fn operation(id: &str, parameters: Value, body: Value, reply: Value) -> Value {
         },
     });
     // A query that takes `()` needs no body.
-    let is_unit_query = id != "call" && body["type"] == "null";
-    if !is_unit_query {
+    if id == "call" || body["type"] != "null" {
         operation["requestBody"] =
             json!({"required": true, "content": {"application/json": {"schema": body}}});
     }

@@ -72,8 +72,7 @@ fn input_syntax<T: Any>() -> Syntax {
 /// written as the JSON that it holds, or else as a string, or else as `{"base64": ...}`.
 #[inline]
 fn write_reply_as_json<T: Serialize + Any>(reply: T, into: &mut Vec<u8>) -> serde_json::Result<()> {
-    let as_bytes = (&reply as &dyn Any).downcast_ref::<Vec<u8>>();
-    match as_bytes {
+    match (&reply as &dyn Any).downcast_ref::<Vec<u8>>() {
         Some(bytes) => serde_json::to_writer(into, &crate::lines::data_as_json(bytes)),
         None => write_json(&reply, into),
     }

@@ -140,19 +140,15 @@ impl ServiceHost {
         }
         let log = lock(&self.streams).log.clone()?;
         // An existing stream needs no first sequence, so avoid the cost of reading a whole snapshot below.
-        if self.has_outputs_beside(&log) {
+        // The log's stream is in `DATA/NAME/stream`.
+        if let Some(data) = log.directory().ancestors().nth(2)
+            && data.join(outputs_name(&self.name)).join("stream").exists()
+        {
             return None;
         }
         // Begin after the outputs that the log's snapshot covers, because a recovery doesn't produce those
         // again. If the snapshot can't be read, the service's recovery reports the error.
         Some(disruptor_service::first_output(&log).unwrap_or(0))
-    }
-
-    /// Whether the outputs stream exists in the data directory that holds `log`.
-    fn has_outputs_beside(&self, log: &Stream) -> bool {
-        // The log's stream is in `DATA/NAME/stream`.
-        let Some(data) = log.directory().ancestors().nth(2) else { return false };
-        data.join(outputs_name(&self.name)).join("stream").exists()
     }
 
     /// Gives the service one of its two streams: the log or the outputs, as `definition` says. Dropping the
@@ -239,7 +235,7 @@ pub(crate) struct Link {
 impl Link {
     /// Returns the service if the pipeline is its log.
     pub(crate) fn service(&self) -> Option<&Arc<ServiceHost>> {
-        if self.is_log { Some(&self.host) } else { None }
+        self.is_log.then_some(&self.host)
     }
 
     pub(crate) fn output_as_json(&self) -> Option<WriteJson> {

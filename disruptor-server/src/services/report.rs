@@ -7,8 +7,7 @@ use disruptor_api::{
 use disruptor_engine::Stream;
 use disruptor_runtime::{Sequence, StageSnapshot};
 use disruptor_service::{
-    BuildStatus, ChannelState, ChannelStatus, EffectStatus, Failure, FailureKind, Phase, StageInfo,
-    StageKind, Status, Warning,
+    BuildStatus, ChannelState, ChannelStatus, Failure, FailureKind, Phase, StageInfo, StageKind, Status,
 };
 use disruptor_topology::Drawing;
 
@@ -155,9 +154,25 @@ impl ServiceHost {
             skips: status.skips.iter().map(|skip| skip.sequence).collect::<Vec<Sequence>>(),
             failure: status.failure.as_ref().map(|failure| self.describe_failure(failure)),
             queries: self.backend.query_names(),
-            effects: status.effects.iter().map(describe_effect).collect::<Vec<_>>(),
+            effects: status
+                .effects
+                .iter()
+                .map(|it| build!(ServiceEffect {
+                    stage: it.stage.to_owned(),
+                    next: it.next,
+                    stalled: it.stalled.as_secs_f64()
+                }))
+                .collect::<Vec<_>>(),
             channels: status.channels.iter().map(describe_channel).collect::<Vec<_>>(),
-            warnings: status.warnings.iter().map(describe_warning).collect::<Vec<_>>(),
+            warnings: status
+                .warnings
+                .iter()
+                .map(|it| build!(ServiceWarning {
+                    stage: it.stage.clone(),
+                    reason: it.reason.clone(),
+                    count: it.count
+                }))
+                .collect::<Vec<_>>(),
         })
     }
 
@@ -264,7 +279,15 @@ impl<'a> StageFigures<'a> {
     /// Returns the status of a stage. `after` names its upstream stages, whose statuses are among `earlier`.
     fn describe_stage(&self, info: &StageInfo, after: Vec<String>, earlier: &[StageStatus]) -> StageStatus {
         let name = info.name;
-        let position = self.estimate_position(name);
+        // Only the slowest stage's position in the log is known, so measure from there. The result is
+        // approximate for a busy stage, because not every slot of the ring holds an entry of the log. A
+        // request for a snapshot takes a slot too, for example.
+        let slots_ahead = self.ring_stage(name).map_or(0, |stage| stage.cursor - self.slowest_cursor);
+        let position = u64::try_from(self.status.processed + slots_ahead).unwrap_or(0).min(self.committed());
+        // Cap this at the end of the committed log. Otherwise uncommitted entries would show as waiting for a
+        // downstream stage, although they still wait to be replicated.
+        let upstream = earlier.iter().filter(|stage| after.contains(&stage.name));
+        let upstream_position = upstream.map(|stage| stage.position).fold(self.committed(), u64::min);
         let failure = self.status.failure.as_ref().filter(|it| it.stage.as_deref() == Some(name));
         let handler = self.status.handlers.iter().find(|it| it.stage == name);
         build!(StageStatus {
@@ -272,7 +295,7 @@ impl<'a> StageFigures<'a> {
             kind: kind_name(info).to_owned(),
             position,
             lag: self.committed() - position,
-            waiting: self.upstream_position(&after, earlier).saturating_sub(position),
+            waiting: upstream_position.saturating_sub(position),
             handled: self.handled(position),
             // The ring counts an event as skipped if the handler has failed on it.
             failed: self.ring_stage(name).map_or(0, |it| it.counters.skipped),
@@ -280,26 +303,6 @@ impl<'a> StageFigures<'a> {
             last_error: failure.map(|failure| failure.reason.clone()),
             after,
         })
-    }
-
-    /// Estimates a stage's position in the log from its cursor, which counts the slots of the service's ring
-    /// buffer. The result is approximate for a busy stage, because not every slot holds an entry of the log.
-    /// A request for a snapshot takes a slot too, for example.
-    fn estimate_position(&self, name: &str) -> u64 {
-        // Only the slowest stage's position in the log is known, so measure from there.
-        let slowest_position = self.status.processed;
-        let slots_ahead = self.ring_stage(name).map_or(0, |stage| stage.cursor - self.slowest_cursor);
-        let estimate = slowest_position + slots_ahead;
-        // Keep the estimate within the committed log.
-        u64::try_from(estimate).unwrap_or(0).min(self.committed())
-    }
-
-    /// Returns the lowest position of the stages named in `after`, whose statuses are among `earlier`.
-    fn upstream_position(&self, after: &[String], earlier: &[StageStatus]) -> u64 {
-        // Cap the result at the end of the committed log. Otherwise uncommitted entries would show as waiting
-        // for a downstream stage, although they still wait to be replicated.
-        let upstream = earlier.iter().filter(|stage| after.contains(&stage.name));
-        upstream.map(|stage| stage.position).fold(self.committed(), u64::min)
     }
 
     /// Returns how many entries a stage at this position has handled since the latest recovery began.
@@ -340,10 +343,6 @@ fn describe_voter((server, build): (&String, &Option<BuildStatus>)) -> ServiceBu
     })
 }
 
-fn describe_effect(EffectStatus { stage, next, stalled, .. }: &EffectStatus) -> ServiceEffect {
-    build!(ServiceEffect { stage: (*stage).to_owned(), next: *next, stalled: stalled.as_secs_f64() })
-}
-
 fn describe_channel(channel: &ChannelStatus) -> ServiceChannel {
     let state = match channel.state {
         ChannelState::Running => "running",
@@ -359,10 +358,6 @@ fn describe_channel(channel: &ChannelStatus) -> ServiceChannel {
         problem: channel.problem.clone(),
         stalled: channel.stalled.as_secs_f64(),
     })
-}
-
-fn describe_warning(Warning { stage, reason, count, .. }: &Warning) -> ServiceWarning {
-    build!(ServiceWarning { stage: stage.clone(), reason: reason.clone(), count: *count })
 }
 
 /// Returns why a service with this status answers no requests, or `None` if the status shows no such reason.

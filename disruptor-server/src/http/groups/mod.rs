@@ -83,7 +83,9 @@ pub(super) async fn change_and_replicate<T: Send + 'static>(
 ) -> Result<T> {
     // Limit the threads that wait for this pipeline's groups, so that other pipelines still get threads.
     let permit = Arc::clone(&hosted.group_threads).acquire_owned().await;
-    let service_log = find_service_log(app, &hosted)?;
+    let definition = hosted.pipeline.spec();
+    let service = definition.service.as_ref().filter(|it| **it != definition.name && app.cluster.is_some());
+    let service_log = service.map(|service| find(app, service)).transpose()?;
     let run = move || {
         // The thread keeps running even if the request is cancelled, so the thread owns the permit.
         let _permit = permit;
@@ -102,15 +104,6 @@ pub(super) async fn change_and_replicate<T: Send + 'static>(
         Ok::<_, ApiError>(result)
     };
     blocking(run).await?
-}
-
-/// Returns the log of the service whose outputs are in `hosted`. Returns `None` for any other pipeline, and
-/// on a server without a cluster.
-fn find_service_log(app: &App, hosted: &Hosted) -> Result<Option<Arc<Hosted>>> {
-    let definition = hosted.pipeline.spec();
-    let Some(service) = &definition.service else { return Ok(None) };
-    let is_outputs = *service != definition.name;
-    if is_outputs && app.cluster.is_some() { Ok(Some(find(app, service)?)) } else { Ok(None) }
 }
 
 /// Converts the start that a request names into a start in the stream.
@@ -171,8 +164,13 @@ pub(super) async fn put_group(
     let start = settings.start.unwrap_or_default();
     // A forgotten `after` must not give the workers what a map or a filter has kept from them.
     let followed = hosted.pipeline.stream().group(&names.group).ok().and_then(|it| it.info().options.after);
-    let after = settings.after.clone().or(followed.filter(|stage| check_stage(&hosted, stage).is_ok()));
-    let options = options_of(disruptor_api::build!(GroupSettings { after, ..settings }));
+    let after = settings.after.or(followed.filter(|stage| check_stage(&hosted, stage).is_ok()));
+    let mut options = GroupOptions::default();
+    options.ack_wait = settings.ack_wait.map_or(options.ack_wait, |span| span.0);
+    options.attempts = settings.attempts.unwrap_or(options.attempts);
+    options.max_pending = settings.max_pending.unwrap_or(options.max_pending);
+    // Every event has passed the journal, so naming it is the same as naming no stage.
+    options.after = after.filter(|stage| stage != "journal");
     // The admin role is needed only to change an existing group's settings. `create_or_update` finds out
     // whether the request does that, so don't fail here.
     let admin_check = access.require(crate::Role::Admin);
@@ -182,17 +180,6 @@ pub(super) async fn put_group(
         create_or_update(hosted.pipeline.stream(), &names.group, &options, start, admin_check)
     };
     change_and_replicate(&app, hosted, put).await
-}
-
-/// Converts a request's settings into a group's options. Omitted settings get their defaults.
-fn options_of(settings: GroupSettings) -> GroupOptions {
-    let mut options = GroupOptions::default();
-    options.ack_wait = settings.ack_wait.map_or(options.ack_wait, |span| span.0);
-    options.attempts = settings.attempts.unwrap_or(options.attempts);
-    options.max_pending = settings.max_pending.unwrap_or(options.max_pending);
-    // Every event has passed the journal, so naming it is the same as naming no stage.
-    options.after = settings.after.filter(|stage| stage != "journal");
-    options
 }
 
 /// Creates a group, or sets the options of an existing one, and responds with its status. Only an admin may
@@ -211,11 +198,8 @@ fn create_or_update(
         // the group again, and fail if the error persists.
         Err(_) => (StatusCode::CREATED, start_in_stream(stream, start)?),
     };
-    match admin_check {
-        Ok(()) => {
-            let group = stream.create_group(name, options, start)?;
-            Ok(json_with_status(status_code, &status(group.info())))
-        }
+    let info = match admin_check {
+        Ok(()) => stream.create_group(name, options, start)?.info(),
         Err(forbidden) => {
             // Don't rely on the look-up above: another request may have created or changed the group since.
             let info = stream.create_group_if_missing(name, options, start)?.info();
@@ -223,9 +207,10 @@ fn create_or_update(
                 let help = "the group exists with other settings: send its settings, or use an admin token";
                 return Err(forbidden.help(help));
             }
-            Ok(json_with_status(status_code, &status(info)))
+            info
         }
-    }
+    };
+    Ok(json_with_status(status_code, &status(info)))
 }
 
 /// List the consumer groups of a pipeline

@@ -68,25 +68,6 @@ pub(in crate::http) struct PullQuery {
     wait: Option<String>,
 }
 
-impl PullQuery {
-    fn max_events(&self) -> Result<usize> {
-        let max = self.max.map_or(DEFAULT_EVENTS, |max| max.0.min(MAX_EVENTS));
-        if max == 0 {
-            return Err(ApiError::invalid_parameter("`max` is 0").help("ask for at least one event"));
-        }
-        Ok(max as usize)
-    }
-
-    /// Returns how long the request waits for its first event.
-    fn wait(&self) -> Result<Duration> {
-        match parse_duration(self.wait.as_deref().unwrap_or("0")) {
-            Some(wait) if wait <= MAX_WAIT => Ok(wait),
-            _ => Err(ApiError::invalid_parameter("`wait` isn't a time between 0 and 300 seconds")
-                .help("write it like `wait=2` or `wait=0.5`")),
-        }
-    }
-}
-
 /// Parses a number of seconds, or a time with a unit.
 fn parse_duration(text: &str) -> Option<Duration> {
     if let Ok(seconds) = text.parse::<f64>()
@@ -94,8 +75,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
     {
         return Some(duration);
     }
-    let TimeSpan(duration) = text.parse::<TimeSpan>().ok()?;
-    Some(duration)
+    Some(text.parse::<TimeSpan>().ok()?.0)
 }
 
 /// The body of a response while it is written.
@@ -151,8 +131,7 @@ impl Page {
     /// Reserves the memory that a response of `size` bytes needs. Returns false if the budget has no room.
     /// This mustn't wait, because the pull holds the batches of its events, which the budget doesn't count.
     fn try_reserve(&mut self, size: usize) -> bool {
-        let is_reserved = size <= self.memory.bytes();
-        if is_reserved || size <= UNRESERVED_BYTES {
+        if size <= self.memory.bytes() || size <= UNRESERVED_BYTES {
             return true;
         }
         let rounded = size.next_multiple_of(RESERVATION_STEP_BYTES);
@@ -193,8 +172,7 @@ impl Leased {
     /// are no events.
     fn keep(mut self) -> Option<u64> {
         // Take `pulled`, so that dropping `self` doesn't give the events back to the group.
-        let pulled = self.pulled.take()?;
-        if pulled.is_empty() { None } else { Some(pulled.lease()) }
+        self.pulled.take().filter(|pulled| !pulled.is_empty()).map(|pulled| pulled.lease())
     }
 }
 
@@ -313,8 +291,16 @@ pub(in crate::http) async fn pull_events(
 ) -> Result<Response> {
     expect_empty(&body, "no body, and pass `max` and `wait` in the query, as in `pull?max=20&wait=2`")?;
     drop(body);
-    let max = query.max_events()?;
-    let wait = query.wait()?;
+    let max = query.max.map_or(DEFAULT_EVENTS, |max| max.0.min(MAX_EVENTS)) as usize;
+    if max == 0 {
+        return Err(ApiError::invalid_parameter("`max` is 0").help("ask for at least one event"));
+    }
+    let wait = parse_duration(query.wait.as_deref().unwrap_or("0"))
+        .filter(|wait| *wait <= MAX_WAIT)
+        .ok_or_else(|| {
+            ApiError::invalid_parameter("`wait` isn't a time between 0 and 300 seconds")
+                .help("write it like `wait=2` or `wait=0.5`")
+        })?;
     let deadline = Instant::now() + wait;
     let mut stops = app.stops();
     let mut reserved = None;

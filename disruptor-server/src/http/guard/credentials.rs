@@ -37,17 +37,13 @@ pub(in crate::http) fn move_ticket_to_header<B>(request: &mut Request<B>) {
     let uri = format!("{}?{}", request.uri().path(), others.join("&")).parse();
     let (Ok(header), Ok(uri)) = (header, uri) else { return };
     *request.uri_mut() = uri;
-    if !has_token(request.headers()) {
+    // The header may hold something else than a token: a browser behind a proxy with a login may send the
+    // proxy's credentials there.
+    let bearer = b"bearer ";
+    let scheme = request.headers().get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..bearer.len()));
+    if !scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(bearer)) {
         request.headers_mut().insert(AUTHORIZATION, header);
     }
-}
-
-/// Whether the `Authorization` header has a bearer token. The header may hold something else: a browser
-/// behind a proxy with a login may send the proxy's credentials there.
-fn has_token(headers: &HeaderMap) -> bool {
-    let bearer = b"bearer ";
-    let scheme = headers.get(AUTHORIZATION).and_then(|sent| sent.as_bytes().get(..bearer.len()));
-    scheme.is_some_and(|scheme| scheme.eq_ignore_ascii_case(bearer))
 }
 
 /// Returns the request's token or ticket: the value of the first `Authorization` header, or an empty string.
@@ -81,8 +77,7 @@ pub(super) fn identify(policy: &Policy, credential: &str, tickets: Tickets<'_>) 
     if scheme == TICKET_SCHEME {
         return identify_ticket(policy, secret, tickets);
     }
-    let accepts_plain_ticket = tickets.plain_purpose.is_some();
-    let help = if accepts_plain_ticket {
+    let help = if tickets.plain_purpose.is_some() {
         "send the header `Authorization: Bearer TOKEN`; in a browser, use a ticket from POST …/tickets"
     } else {
         SEND_TOKEN

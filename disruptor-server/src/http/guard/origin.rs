@@ -44,8 +44,7 @@ fn is_own_site(settings: &Settings, site: &str, headers: &HeaderMap) -> bool {
     }
     // A proxy may have replaced `Host`. So rely on `Sec-Fetch-Site`, in which the browser says whether the
     // page has the same origin as the URL that it calls. A page can't set that header.
-    let is_same_origin = header_text(headers, "sec-fetch-site").is_some_and(|value| value == "same-origin");
-    if !is_same_origin {
+    if header_text(headers, "sec-fetch-site").is_none_or(|value| value != "same-origin") {
         return false;
     }
     // DNS rebinding can make a foreign page same-origin with the proxy. Tokens keep such a page out. Without

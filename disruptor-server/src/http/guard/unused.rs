@@ -64,14 +64,6 @@ impl Operation {
         let mut methods = OPERATIONS.at(path).ok()?.value.iter();
         methods.find(|(name, _)| name.eq_ignore_ascii_case(method)).map(|(_, operation)| operation)
     }
-
-    fn takes_parameter(&self, name: &str) -> bool {
-        self.parameters.iter().any(|it| it.place == "query" && it.name == name)
-    }
-
-    fn takes_header(&self, name: &str) -> bool {
-        self.parameters.iter().any(|it| it.place == "header" && it.name.eq_ignore_ascii_case(name))
-    }
 }
 
 /// Puts a name from the request in backticks, shortened and escaped so that it can go into a header.
@@ -98,7 +90,10 @@ pub(super) fn check<B>(request: &Request<B>) -> Result<Vec<HeaderValue>> {
             warnings.add(format!("the header {} has no effect on this request", quote(name.as_str())));
         }
     }
-    if operation.body.is_none() && has_body(headers) {
+    if operation.body.is_none()
+        && (headers.get(CONTENT_LENGTH).is_some_and(|it| it != "0")
+            || headers.contains_key(TRANSFER_ENCODING))
+    {
         warnings.add("this route takes no body".to_owned());
     }
     Ok(warnings.0)
@@ -127,9 +122,10 @@ fn check_parameters(
 ) -> Result {
     for (name, value) in split_query(query) {
         let name = percent_decode_str(name).decode_utf8_lossy();
-        if !operation.takes_parameter(&name) {
+        if !operation.parameters.iter().any(|it| it.place == "query" && it.name == name) {
             // The client meant it to prevent a change, as with `dry_run`, which would be made anyway.
-            if !method.is_safe() && is_safeguard(&name) {
+            if !method.is_safe() && SAFEGUARDS.contains(&name.to_lowercase().replace(['_', '-'], "").as_str())
+            {
                 let detail = format!("this route has no parameter {}, so nothing was changed", quote(&name));
                 let help = "correct the parameter's name, or remove the parameter";
                 return Err(ApiError::invalid_parameter(detail).help(help));
@@ -158,13 +154,6 @@ fn split_query(query: &str) -> impl Iterator<Item = (&str, &str)> {
     query.split('&').filter(|it| !it.is_empty()).map(|it| it.split_once('=').unwrap_or((it, "")))
 }
 
-/// Whether a client that sends this parameter means to prevent a change, so that ignoring it would be unsafe.
-/// Case, `_` and `-` don't matter.
-fn is_safeguard(parameter: &str) -> bool {
-    let normalized = parameter.to_lowercase().replace(['_', '-'], "");
-    SAFEGUARDS.contains(&normalized.as_str())
-}
-
 /// Whether a header may have an effect on this request. `publishes` says whether the request posts events to
 /// one pipeline.
 #[inline]
@@ -177,7 +166,10 @@ fn may_have_effect(operation: &Operation, name: &HeaderName, headers: &HeaderMap
         return publishes && headers.contains_key(IDEMPOTENCY_KEY);
     }
     if name == IDEMPOTENCY_KEY || name == IDEMPOTENCY_PART || name == LAST_EVENT_ID {
-        return operation.takes_header(name.as_str());
+        return operation
+            .parameters
+            .iter()
+            .any(|it| it.place == "header" && it.name.eq_ignore_ascii_case(name.as_str()));
     }
     // No other header gets a warning.
     true
@@ -190,10 +182,6 @@ fn is_used_attribute(name: &HeaderName, headers: &HeaderMap) -> bool {
     // In binary mode, `Content-Type` gives the attribute `datacontenttype`.
     let is_overridden = name == "ce-datacontenttype" && headers.contains_key(CONTENT_TYPE);
     is_binary_mode && !is_overridden
-}
-
-fn has_body(headers: &HeaderMap) -> bool {
-    headers.get(CONTENT_LENGTH).is_some_and(|it| it != "0") || headers.contains_key(TRANSFER_ENCODING)
 }
 
 /// Rejects a `Transfer-Encoding` that compresses. Hyper removes only the coding `chunked`, and would pass on

@@ -119,8 +119,7 @@ impl HttpBody for Watched {
         let Some(body) = &mut self.body else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(body).poll_frame(context));
         // Check `is_end_stream` too, because the reader may stop after the last frame and never get `None`.
-        let is_fully_read = frame.is_none() || self.is_end_stream();
-        if is_fully_read {
+        if frame.is_none() || self.is_end_stream() {
             self.unread_input.clear();
         }
         Poll::Ready(frame)
@@ -153,9 +152,5 @@ pub(super) async fn discard_input(mut socket: Socket, app: &App) {
 /// Discards input until the client closes, a read fails, or nothing arrives for `silence`.
 async fn read_until_silent(socket: &mut Socket, silence: Duration) {
     let mut buffer = vec![0; READ_BYTES];
-    while let Ok(read) = timeout(silence, socket.read(&mut buffer)).await {
-        if matches!(read, Ok(0) | Err(_)) {
-            return;
-        }
-    }
+    while let Ok(Ok(1..)) = timeout(silence, socket.read(&mut buffer)).await {}
 }

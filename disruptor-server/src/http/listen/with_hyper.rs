@@ -92,8 +92,14 @@ where
             } else {
                 respond(request).await
             };
-            let status = response.status();
-            skip_dropped_body(&state.unread_input, status).await;
+            // Discard the rest of a small body that the handler has dropped, so that the connection can serve
+            // another request. After a 408, the client has already been too slow to send it.
+            if let Some(body) = state.unread_input.take_dropped()
+                && response.status() != StatusCode::REQUEST_TIMEOUT
+            {
+                // This future is rare, so it is boxed to keep the futures of all other requests small.
+                Box::pin(state.unread_input.skip(body)).await;
+            }
             state.begin_response(&mut response);
             Ok::<_, Infallible>(response)
         }
@@ -119,18 +125,6 @@ where
         }
     }
     state.unread_input.exists()
-}
-
-/// If the handler has dropped a small request body before its end, reads and discards the rest, so that the
-/// connection can serve another request. `status` is that of the handler's response.
-#[inline]
-async fn skip_dropped_body(unread: &Unread, status: StatusCode) {
-    let Some(body) = unread.take_dropped() else { return };
-    // After a 408, the client has already been too slow to send the body.
-    if status != StatusCode::REQUEST_TIMEOUT {
-        // This future is rare, so it is boxed to keep the futures of all other requests small.
-        Box::pin(unread.skip(body)).await;
-    }
 }
 
 /// Why a connection takes no further requests.
@@ -218,16 +212,14 @@ impl<R: AsyncRead + Unpin> State<'_, R> {
             return Poll::Ready(End::ConnectionOver);
         }
         // The client has disconnected from a streaming response, or is too slow to receive a response.
-        if self.connection.is_abandoned(self.input, context) || self.has_send_timed_out(context) {
+        if self.connection.is_abandoned(self.input, context)
+            || lock(&self.send_timeout)
+                .as_mut()
+                .is_some_and(|timeout| timeout.as_mut().poll(context).is_ready())
+        {
             return Poll::Ready(End::ConnectionOver);
         }
         // No waker is registered here for the shutdown. `listen::serve_connection` has done that already.
         if self.app.is_stopping() { Poll::Ready(End::ServerStops) } else { Poll::Pending }
-    }
-
-    /// Whether the client has taken too long to receive a response that holds reserved memory. The connection
-    /// must then close.
-    fn has_send_timed_out(&self, context: &mut Context<'_>) -> bool {
-        lock(&self.send_timeout).as_mut().is_some_and(|timeout| timeout.as_mut().poll(context).is_ready())
     }
 }

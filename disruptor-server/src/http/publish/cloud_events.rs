@@ -264,13 +264,11 @@ pub(super) fn binary_data(body: Bytes, media: Media) -> Result<Events> {
     }
     let text = disruptor_decode::to_utf8(body)?;
     // The decoder splits the outermost array into events. Wrap an array in another, so that it stays whole.
-    let is_array = text.trim_ascii_start().starts_with(b"[");
-    let text = if is_array { [b"[", &text[..], b"]"].concat().into() } else { text };
-    only_event(text)
-}
-
-/// Splits JSON text into events, and fails unless there is exactly one.
-fn only_event(text: Bytes) -> Result<Events> {
+    let text = if text.trim_ascii_start().starts_with(b"[") {
+        [b"[", &text[..], b"]"].concat().into()
+    } else {
+        text
+    };
     let not_one_value = || ApiError::bad_request("the data of a CloudEvent must be one JSON value");
     // Any count but 1 is an error. This limit only bounds the memory for a body with many values.
     let max_events = 2;

@@ -136,5 +136,5 @@ fn choose_last(sequences: &[Sequence], hosted: &Hosted) -> Sequence {
 
 /// Returns `None` for the sequence -1, by which a request says that there is no event yet.
 fn event_or_none(sequence: Sequence) -> Option<Sequence> {
-    if sequence == -1 { None } else { Some(sequence) }
+    (sequence != -1).then_some(sequence)
 }

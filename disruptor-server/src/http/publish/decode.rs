@@ -60,8 +60,7 @@ fn decode_within(body: &Bytes, layout: &Layout, max_bytes: usize) -> Result<Even
         Layout::Json => find(ContentType::Json),
         Layout::Untyped => find(ContentType::Missing),
         Layout::Lines => {
-            let has_too_many_lines = memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some();
-            if has_too_many_lines {
+            if memchr::memchr2_iter(b'\n', b'\r', body).nth(max_events).is_some() {
                 return Err(Undecoded::NeedsMoreMemory);
             }
             disruptor_decode::decode(body.clone(), Options::new(Format::Ndjson)).map_err(Undecoded::Invalid)

@@ -187,14 +187,13 @@ impl Envelope {
         if self.is_binary_cloud_event() {
             return None;
         }
-        let is_structured_cloud_event = matches!(self.cloud_mode, Some(Mode::Structured));
         let declared = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
         match media {
             // A type such as NDJSON describes the whole body, and not its events. `Unknown` means that the
             // request has no type, or only curl's default.
             Media::Lines | Media::Unknown => None,
             Media::Bytes => Some(declared),
-            Media::Json if is_structured_cloud_event => Some(content::CLOUD_EVENT),
+            Media::Json if matches!(self.cloud_mode, Some(Mode::Structured)) => Some(content::CLOUD_EVENT),
             Media::Json if content::essence(declared).eq_ignore_ascii_case(content::JSON) => None,
             // An array is split, and its type doesn't describe its elements.
             Media::Json if body.trim_ascii_start().starts_with(b"[") => None,
@@ -252,17 +251,15 @@ impl Envelope {
     /// Waits until no other request is publishing with this request's idempotency key, and keeps others from
     /// using the key until the result is dropped. Returns `None` if the request has no key.
     pub(super) async fn claim_idempotency_key<'a>(&self, hosted: &'a Hosted) -> Option<Claim<'a>> {
-        match &self.request_key {
-            Some(key) => Some(hosted.claim(&key.key).await),
-            None => None,
-        }
+        Some(hosted.claim(&self.request_key.as_ref()?.key).await)
     }
 
     /// Whether the request's parameters, attributes or CloudEvents set any field of its events.
     fn has_fields(&self) -> bool {
         let PublishQuery { key, kind, correlation, causation, .. } = &self.query;
-        let has_parameters = [key, kind, correlation, causation].into_iter().any(Option::is_some);
-        has_parameters || self.attributes().is_some() || self.cloud_mode.is_some()
+        [key, kind, correlation, causation].into_iter().any(Option::is_some)
+            || self.attributes().is_some()
+            || self.cloud_mode.is_some()
     }
 
     /// Returns the events of `part` as messages, with fields such as the key and the kind set.
@@ -333,10 +330,11 @@ impl Envelope {
         sent: &mut Vec<Sent>,
     ) -> Result {
         // `stream_key` assumes that `events` end the request. `publish_chunks` corrects that for each chunk.
-        let key = match &self.request_key {
-            Some(key) => Some(key.stream_key(place.earlier_events, events.len())?),
-            None => None,
-        };
+        let key = self
+            .request_key
+            .as_ref()
+            .map(|key| key.stream_key(place.earlier_events, events.len()))
+            .transpose()?;
         let Some(expectation) = &self.expectation else {
             return self.publish_chunks(hosted, key, events, max_events, place, sent).await;
         };
@@ -365,8 +363,7 @@ impl Envelope {
         let end = start + events.len() as u64;
         for chunk in events.parts(max_events.min(MAX_CHUNK_EVENTS)) {
             let length = chunk.len() as u64;
-            let is_last_chunk = start + length >= end;
-            let followed_by = if is_last_chunk { place.followed_by } else { FollowedBy::MoreEvents };
+            let followed_by = if start + length >= end { place.followed_by } else { FollowedBy::MoreEvents };
             let chunk_key = key.map(|key| key_for_chunk(key, start, followed_by));
             // The request's stored events must have no gap. So pass the previous chunk's receipt: if the
             // journal has lost that chunk, `hosted.publish` refuses this one.

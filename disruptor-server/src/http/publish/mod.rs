@@ -118,7 +118,8 @@ pub(super) async fn publish_to(
 
     let (body, mut memory) = read_all(app, pipeline, client_address, headers, body).await?;
     let events = split_body(body, headers, media, csv, &mut envelope, &mut memory).await?;
-    let field_bytes = queued_field_bytes(&hosted, &envelope, &events);
+    // Each queued event has its own copy of the request's fields, such as `key` and `kind`.
+    let field_bytes = envelope.field_bytes(events.len().min(hosted.pipeline.stream().ring_size()));
     memory.reserve_total(memory.bytes() + field_bytes).await?;
     if is_dry_run {
         envelope.check_key_reuse(&hosted, &events)?;
@@ -190,12 +191,4 @@ async fn split_body(
     };
     envelope.read_cloud_fields(&events, memory).await?;
     Ok(events)
-}
-
-/// Returns the memory that the request's fields, such as `key` and `kind`, need in the stream's queue. Each
-/// queued event has its own copy of them, and the queue holds at most `ring_size` events at a time.
-#[inline]
-fn queued_field_bytes(hosted: &Hosted, envelope: &Envelope, events: &Events) -> usize {
-    let queued_events = events.len().min(hosted.pipeline.stream().ring_size());
-    envelope.field_bytes(queued_events)
 }

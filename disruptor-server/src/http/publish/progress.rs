@@ -36,7 +36,7 @@ impl Progress {
     pub(super) fn add(&mut self, sequence: i64, sent: &Sent) {
         self.sequence = sequence;
         self.events += sent.events;
-        self.has_new = self.has_new || sent.receipt.is_new();
+        self.has_new |= sent.receipt.is_new();
     }
 
     pub(super) fn to_published(self) -> Published {
@@ -77,14 +77,13 @@ pub(super) async fn wait_for_commit(hosted: &Hosted, receipt: &Receipt, is_idemp
 fn explain_failed_commit(error: CommitError, is_replicated: bool, is_idempotent: bool) -> ApiError {
     // Only `Lost` proves that the events aren't stored. After any other error, such as a closed stream, they
     // may still be committed.
-    let is_certainly_lost = error == CommitError::Lost;
+    let is_retry_safe = error == CommitError::Lost || is_idempotent;
     let failure = if is_replicated && error == CommitError::Timeout {
         ApiError::later("replication timed out; the event may still be committed")
             .help("send it again with the same Idempotency-Key")
     } else {
         ApiError::from(error)
     };
-    let is_retry_safe = is_certainly_lost || is_idempotent;
     if is_retry_safe {
         return failure;
     }

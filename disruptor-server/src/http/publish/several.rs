@@ -22,7 +22,7 @@ use super::envelope::Envelope;
 use super::query::{PublishHeaders, PublishQuery};
 use super::store::store;
 use crate::http::access::{Access, ClientAddress};
-use crate::http::body::{BodyMemory, read_all};
+use crate::http::body::read_all;
 use crate::http::extract::Query;
 use crate::http::forward::{self, Leader};
 use crate::http::headers::DRY_RUN;
@@ -73,12 +73,26 @@ pub(in crate::http) async fn publish_to_several(
     for pipeline in json_by_pipeline.keys() {
         access.require_pipeline(&app, pipeline)?;
     }
-    let (here, elsewhere) = decode_all(&app, &headers, &body, json_by_pipeline, &mut memory).await?;
+    let mut here = Vec::new();
+    let mut elsewhere = Vec::new();
+    for (pipeline, raw_events) in json_by_pipeline {
+        if let Some(leader) = Leader::find(&app, &pipeline, &headers).await? {
+            let text = array_text(&body, &pipeline, raw_events)?;
+            // Decode the events only to find a wrong one before anything is published. The leader gets the
+            // text, and decodes it again.
+            decode(text.clone(), &Layout::Json, &mut memory).await?;
+            elsewhere.push(Remote { pipeline, leader, text });
+        } else {
+            let hosted = find_writable(&app, &pipeline)?;
+            let events =
+                decode(array_text(&body, &pipeline, raw_events)?, &Layout::Json, &mut memory).await?;
+            here.push(Local { pipeline, hosted, events });
+        }
+    }
     // Every pipeline must accept the idempotency key before anything is published. Check the remote pipelines
     // here, and `store_here` checks the local ones. A single pipeline needs no check in advance, because
     // publishing checks the key too.
-    let has_several_pipelines = here.len() + elsewhere.len() > 1;
-    if envelope.has_idempotency_key() && has_several_pipelines {
+    if envelope.has_idempotency_key() && here.len() + elsewhere.len() > 1 {
         for remote in &elsewhere {
             remote.check_key(&app, client_address, &headers).await?;
         }
@@ -90,33 +104,6 @@ pub(in crate::http) async fn publish_to_several(
         stored.add(pipeline, published);
     }
     Ok(json(&stored.by_pipeline))
-}
-
-/// Decodes the events that `body` has for each pipeline. Returns the pipelines to which this server
-/// publishes, and those that another server leads, each in name order.
-async fn decode_all(
-    app: &Shared,
-    headers: &HeaderMap,
-    body: &Bytes,
-    json_by_pipeline: BTreeMap<String, &RawValue>,
-    memory: &mut BodyMemory<'_>,
-) -> Result<(Vec<Local>, Vec<Remote>)> {
-    let mut here = Vec::new();
-    let mut elsewhere = Vec::new();
-    for (pipeline, raw_events) in json_by_pipeline {
-        if let Some(leader) = Leader::find(app, &pipeline, headers).await? {
-            let text = array_text(body, &pipeline, raw_events)?;
-            // Decode the events only to find a wrong one before anything is published. The leader gets the
-            // text, and decodes it again.
-            decode(text.clone(), &Layout::Json, memory).await?;
-            elsewhere.push(Remote { pipeline, leader, text });
-        } else {
-            let hosted = find_writable(app, &pipeline)?;
-            let events = decode(array_text(body, &pipeline, raw_events)?, &Layout::Json, memory).await?;
-            here.push(Local { pipeline, hosted, events });
-        }
-    }
-    Ok((here, elsewhere))
 }
 
 /// Publishes to the pipelines of this server, one after another, if all of them accept the idempotency key.

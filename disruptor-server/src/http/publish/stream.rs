@@ -110,8 +110,7 @@ fn ack_lines(mut changes: watch::Receiver<State>) -> Body {
             Ok(progress) => serde_json::to_string(&progress.to_published()).unwrap_or_default() + "\n",
             Err(failure) => failure.to_line(),
         });
-        let later_changes = if state.result.is_none() { Some(changes) } else { None };
-        Some((Ok::<_, std::convert::Infallible>(line), later_changes))
+        Some((Ok::<_, std::convert::Infallible>(line), state.result.is_none().then_some(changes)))
     });
     Body::from_stream(lines)
 }
@@ -151,7 +150,13 @@ async fn publish_and_commit(
         possibly_last_events: None,
     };
     let publishing = intake.run(body, linger, stops);
-    let committing = count_commits(hosted, envelope, &mut receipts, state);
+    let committing = async {
+        while let Some(sent) = receipts.recv().await {
+            let sequence = wait_for_commit(hosted, &sent.receipt, envelope.is_idempotent()).await?;
+            state.send_modify(|state| state.progress.add(sequence, &sent));
+        }
+        Result::<()>::Ok(())
+    };
     match select(pin!(publishing), pin!(committing)).await {
         Either::Left((publish_result, committing)) => {
             // The publishing has ended, so wait for the remaining commits. A failed commit takes precedence,
@@ -160,27 +165,12 @@ async fn publish_and_commit(
             publish_result
         }
         Either::Right((commit_result, publishing)) => {
-            // `count_commits` ends first only if a commit has failed, because `intake` keeps the channel
+            // `committing` ends first only if a commit has failed, because `intake` keeps the channel
             // open. So `?` returns here, which stops reading the request.
             commit_result?;
             publishing.await
         }
     }
-}
-
-/// Waits for the commit of each chunk of events in turn, and counts its events in `state`. Returns when no
-/// more chunks can come, or when a commit fails.
-async fn count_commits(
-    hosted: &Hosted,
-    envelope: &Envelope,
-    receipts: &mut mpsc::Receiver<Sent>,
-    state: &watch::Sender<State>,
-) -> Result {
-    while let Some(sent) = receipts.recv().await {
-        let sequence = wait_for_commit(hosted, &sent.receipt, envelope.is_idempotent()).await?;
-        state.send_modify(|state| state.progress.add(sequence, &sent));
-    }
-    Ok(())
 }
 
 /// How a wait for more of the request's body has ended.
@@ -227,8 +217,7 @@ impl Intake<'_> {
     async fn read(&mut self, body: &mut Body, linger: Duration, mut stops: watch::Receiver<bool>) -> Result {
         let mut decoder = Decoder::new(Options::new(Format::Ndjson));
         loop {
-            let arrival = self.wait_for_body(body, linger, &mut stops).await?;
-            match arrival {
+            match self.wait_for_body(body, linger, &mut stops).await? {
                 Arrival::Part(part) => {
                     self.decode(&mut decoder, Some(part)).await?;
                     // During the next wait, the request keeps only the decoder's unfinished line and its kept
@@ -260,10 +249,9 @@ impl Intake<'_> {
         };
         tokio::select! {
             biased;
-            part = self.memory.next_chunk(body, STREAM_READ_TIMEOUT) => match part? {
-                Some(part) => Ok(Arrival::Part(part)),
-                None => Ok(Arrival::End),
-            },
+            part = self.memory.next_chunk(body, STREAM_READ_TIMEOUT) => {
+                Ok(part?.map_or(Arrival::End, Arrival::Part))
+            }
             _ = stops.wait_for(|is_stopping| *is_stopping) => {
                 Err(ApiError::later("the server is stopping").help("resend the lines that weren't stored"))
             }
@@ -294,7 +282,13 @@ impl Intake<'_> {
             return Ok(());
         }
         self.publish_held(FollowedBy::MoreEvents).await?;
-        self.reserve_for(&events).await?;
+        // The events are already allocated, so count them without waiting.
+        self.memory.charge_total(self.memory.bytes().max(events.held_bytes()));
+        // The events are published in chunks, and each event of a chunk gets a copy of the request's fields,
+        // such as `kind`. The copies aren't allocated yet, so wait until the memory budget has room for them.
+        let chunk_events = events.len().min(self.max_chunk_events());
+        let field_bytes = self.envelope.field_bytes(chunk_events);
+        self.reserve_at_least(self.memory.bytes() + field_bytes).await?;
         self.held = Some(events);
         self.possibly_last_events = None;
         // With a key, each stored event records whether more events follow. That isn't known yet.
@@ -303,17 +297,6 @@ impl Intake<'_> {
         }
         // Without a key, it doesn't matter what follows.
         self.publish_held(FollowedBy::EndOfRequest).await
-    }
-
-    /// Reserves the memory that the request needs to publish these events.
-    async fn reserve_for(&mut self, events: &Events) -> Result {
-        // The events are already allocated, so count them without waiting.
-        self.memory.charge_total(self.memory.bytes().max(events.held_bytes()));
-        // The events are published in chunks, and each event of a chunk gets a copy of the request's fields,
-        // such as `kind`. The copies aren't allocated yet, so wait until the memory budget has room for them.
-        let chunk_events = events.len().min(self.max_chunk_events());
-        let field_bytes = self.envelope.field_bytes(chunk_events);
-        self.reserve_at_least(self.memory.bytes() + field_bytes).await
     }
 
     /// Returns the maximum number of events in a chunk, which is a quarter of what the stream's queue holds.
@@ -343,7 +326,7 @@ impl Intake<'_> {
             // If the receiver is gone, the request has already failed.
             let _ = self.receipt_sender.send(sent).await;
         }
-        self.possibly_last_events = if followed_by == FollowedBy::Unknown { Some(events) } else { None };
+        self.possibly_last_events = (followed_by == FollowedBy::Unknown).then_some(events);
         result
     }
 }

@@ -37,27 +37,19 @@ impl Gather {
         context: &mut Context<'_>,
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
-        let may_delay_longer = self.delayed_sync.is_some() && self.turns < MAX_TURNS;
         // Yielding pays only while the other connections keep starting requests.
-        if may_delay_longer && self.have_others_started() {
+        if self.delayed_sync.is_some()
+            && self.turns < MAX_TURNS
+            && std::mem::replace(&mut self.last_seen_count, THREAD_REQUESTS.get()) != self.last_seen_count
+        {
             self.turns += 1;
             wake_after_others(context);
             return Poll::Pending;
         }
         self.delayed_sync = None;
-        self.advance_and_delay_sync(context, advance)
-    }
-
-    /// Calls `advance`, which may publish events. If other connections are active, this may delay the sync of
-    /// those events, so that one sync serves all connections.
-    fn advance_and_delay_sync<T>(
-        &mut self,
-        context: &mut Context<'_>,
-        advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
-    ) -> Poll<T> {
         let (polled, delayed_sync) = corked(|| advance(self, context));
-        let waits_for_sync = delayed_sync.is_some() && polled.is_pending();
-        if waits_for_sync && self.are_others_active {
+        // If other connections are active, delay the sync of the new events, so that one sync serves all.
+        if delayed_sync.is_some() && polled.is_pending() && self.are_others_active {
             // Keep the guard while the other connections get their first turn. `poll` drops it later.
             self.delayed_sync = delayed_sync;
             self.turns = 1;
@@ -82,14 +74,6 @@ impl Gather {
             wake_after_others(context);
         }
         self.are_others_active
-    }
-
-    /// Whether other connections have started requests since this one last looked. This updates
-    /// `last_seen_count`.
-    fn have_others_started(&mut self) -> bool {
-        let before = self.last_seen_count;
-        self.last_seen_count = THREAD_REQUESTS.get();
-        self.last_seen_count != before
     }
 }
 

@@ -59,11 +59,14 @@ impl Input {
         if self.has_ended {
             return false;
         }
-        let needs_large_buffer = self.buffer.len() >= READ_BYTES;
-        if needs_large_buffer && !self.reserve_for_large_buffer(account) {
-            // The budget has no room. Stop reading, so that hyper takes over and can wait for the memory.
-            self.has_ended = true;
-            return false;
+        if self.buffer.len() >= READ_BYTES && self.large_buffer_memory.is_none() {
+            // The buffer grows by doubling, so it can become twice as large as the request.
+            self.large_buffer_memory = account().try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
+            if self.large_buffer_memory.is_none() {
+                // The budget has no room. Stop reading, so that hyper takes over and can wait for the memory.
+                self.has_ended = true;
+                return false;
+            }
         }
         // While a request is in flight, its body still occupies a part of the buffer's allocation. Ask for
         // only `MIN_READ_BYTES` in that case, to avoid a new allocation.
@@ -85,19 +88,8 @@ impl Input {
             self.needs_more_bytes = true;
             return;
         };
-        let request_bytes = bytes_before - self.buffer.len();
-        self.parsed = Some(Parsed { request, bytes: request_bytes });
+        self.parsed = Some(Parsed { request, bytes: bytes_before - self.buffer.len() });
         // Any remaining bytes may be another complete request.
         self.needs_more_bytes = self.buffer.is_empty();
-    }
-
-    /// Reserves memory once for a buffer that holds the largest request. Returns false if the budget has no
-    /// room.
-    fn reserve_for_large_buffer(&mut self, account: impl Fn() -> Account) -> bool {
-        if self.large_buffer_memory.is_none() {
-            // The buffer grows by doubling, so it can become twice as large as the request.
-            self.large_buffer_memory = account().try_reserve(Use::Buffers, 2 * MAX_REQUEST_BYTES);
-        }
-        self.large_buffer_memory.is_some()
     }
 }

@@ -145,8 +145,7 @@ struct Date {
 impl Date {
     /// Returns the current date, from a cache. `now` only decides whether the cached text has expired.
     fn current_text(&mut self, now: Instant) -> &str {
-        let has_expired = self.expires_at.is_none_or(|expiry| expiry <= now);
-        if has_expired {
+        if self.expires_at.is_none_or(|expiry| expiry <= now) {
             self.text = httpdate::fmt_http_date(SystemTime::now());
             self.expires_at = Some(now + Duration::from_secs(1));
         }

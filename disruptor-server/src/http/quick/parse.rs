@@ -105,9 +105,8 @@ impl Place {
 fn body_length(headers: &[httparse::Header<'_>]) -> Option<usize> {
     let mut lengths = headers.iter().filter(|header| header.name.eq_ignore_ascii_case("content-length"));
     let digits = lengths.next()?.value;
-    let is_repeated = lengths.next().is_some();
     // Check the digits first, because `parse` would also accept a sign, as in `+2`.
-    if is_repeated || !digits.iter().all(u8::is_ascii_digit) {
+    if lengths.next().is_some() || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
     str::from_utf8(digits).ok()?.parse().ok()

@@ -8,7 +8,6 @@ mod socket;
 mod start;
 
 use std::io;
-use std::ops::ControlFlow;
 
 use axum::Extension;
 use axum::body::{Body, Bytes};
@@ -76,9 +75,8 @@ pub(super) struct ReadQuery {
 impl ReadQuery {
     /// Whether reading continues with new events.
     fn follows(&self, frame: Frame) -> bool {
-        let is_websocket = frame == Frame::Nothing;
         // Server-sent events follow new events by default, because a browser reconnects if their stream ends.
-        self.follow.unwrap_or(frame == Frame::ServerSent || is_websocket)
+        self.follow.unwrap_or(matches!(frame, Frame::ServerSent | Frame::Nothing))
     }
 }
 
@@ -199,7 +197,7 @@ pub(super) async fn read(
         Frame::Array => page::body(reading, plan.beginning.sequence..plan.end).await?,
         // The heartbeat is a space, which parsers skip as whitespace before the next event. A newline would
         // create an empty line, which isn't valid JSON.
-        Frame::Lines | Frame::Nothing => streamed_body(reading, frame, None, Some(" ")),
+        Frame::Lines | Frame::Nothing => streamed_body(reading, frame, None, " "),
     };
     Ok(plan.response_with(body, resume))
 }
@@ -244,7 +242,7 @@ impl<'a> ReadPlan<'a> {
         // Charge the reader's buffers to both the pipeline and the client's address.
         let account = pipeline.stream().memory().clone().with_client(client_address.ip);
         let outlet = Outlet::new(connection.clone(), account);
-        let until = if self.follows { None } else { Some(self.end) };
+        let until = (!self.follows).then_some(self.end);
         let default_limit = if self.frame == Frame::Array { page::DEFAULT_EVENTS } else { u64::MAX };
         let limit = self.query.limit.map_or(default_limit, |limit| limit.0);
         let mut reading = Reading::new(app, self.hosted, consumer, writer, until, limit, outlet);
@@ -262,10 +260,10 @@ impl<'a> ReadPlan<'a> {
         // Send `resume` only if its event is committed. Otherwise, when the browser reconnects, the server
         // would take `resume` for an id from another pipeline, and reject it.
         let sends_id = !browser_has_id && resume.sequence < self.hosted.pipeline.stream().committed();
-        let greeting = if sends_id { Some(id_block(resume)) } else { None };
+        let greeting = sends_id.then(|| id_block(resume));
         // The heartbeat is a comment, which browsers ignore.
         let empty_comment = ":\n\n";
-        streamed_body(reading, self.frame, greeting, Some(empty_comment))
+        streamed_body(reading, self.frame, greeting, empty_comment)
     }
 
     /// Returns the response with this body. `resume` is the id with which the reader resumes if it receives
@@ -280,7 +278,10 @@ impl<'a> ReadPlan<'a> {
         ];
         // The `ETag` changes only with a new event, but some bodies change without one. The marker `Volatile`
         // keeps the server from answering such a request with 304 Not Modified.
-        let volatile = if self.may_change_without_new_event() { Some(Extension(Volatile)) } else { None };
+        // With `after`, a body grows as that stage proceeds. A request that names no exact first event gets
+        // what retention has left, which can shrink.
+        let depends_on_retention = self.beginning.has_removed_events && !self.beginning.must_be_exact;
+        let volatile = (self.query.after.is_some() || depends_on_retention).then_some(Extension(Volatile));
         // The instance id tells this pipeline from earlier and later ones with the same name.
         let instance = self.hosted.instance.map(|instance| [(INSTANCE, instance.to_string())]);
         // A response that follows new events has no `ETag`, because the pipeline's last event keeps changing.
@@ -289,15 +290,6 @@ impl<'a> ReadPlan<'a> {
         let is_unique = !self.follows && !self.hosted.may_have_reused(last);
         (headers, instance, volatile, is_unique.then_some(Extension(BareTag(last))), tag, body)
             .into_response()
-    }
-
-    /// Whether the same request may get another response although the pipeline has no new event.
-    fn may_change_without_new_event(&self) -> bool {
-        // With `after`, the response grows as that stage processes more of the existing events.
-        let depends_on_stage = self.query.after.is_some();
-        // A request that names no exact first event gets what retention has left, which can shrink.
-        let depends_on_retention = self.beginning.has_removed_events && !self.beginning.must_be_exact;
-        depends_on_stage || depends_on_retention
     }
 }
 
@@ -325,39 +317,18 @@ fn media_type(frame: Frame) -> &'static str {
 /// Returns the body of a response. An error is reported as the body's last line, because the status has
 /// already been sent. `greeting` is sent before the first event, and `heartbeat` whenever the connection has
 /// been silent for a while.
-fn streamed_body(
-    reading: Reading,
-    frame: Frame,
-    greeting: Option<String>,
-    heartbeat: Option<&'static str>,
-) -> Body {
+fn streamed_body(reading: Reading, frame: Frame, greeting: Option<String>, heartbeat: &'static str) -> Body {
     // Each step yields a part and the next state: the `Reading`, or `None` once the last part has been sent.
     let parts = stream::unfold(Some(Box::new(reading)), move |state| async move {
         let mut reading = state?;
-        let next = next_bytes(&mut reading, heartbeat).await;
-        let (part, next_state) = match next {
-            ControlFlow::Continue(bytes) => (Ok(bytes), Some(reading)),
-            ControlFlow::Break(end) => (last_part(end, &reading, frame)?, None),
-        };
-        Some((part, next_state))
+        Some(match reading.next(WRITE_BYTES).await {
+            Step::Events { bytes, .. } => (Ok(bytes), Some(reading)),
+            Step::Heartbeat => (Ok(heartbeat.into()), Some(reading)),
+            Step::End(end) => (last_part(end, &reading, frame)?, None),
+        })
     });
     let greeting_part = greeting.map(|text| Ok(Bytes::from(text)));
     Body::from_stream(stream::iter(greeting_part).chain(parts))
-}
-
-/// Waits for the next bytes of a body, which are events or the `heartbeat`, or for the end of reading.
-async fn next_bytes(reading: &mut Reading, heartbeat: Option<&'static str>) -> ControlFlow<End, Bytes> {
-    loop {
-        match reading.next(WRITE_BYTES).await {
-            Step::Events { bytes, .. } => return ControlFlow::Continue(bytes),
-            Step::Heartbeat => {
-                if let Some(heartbeat) = heartbeat {
-                    return ControlFlow::Continue(Bytes::from(heartbeat));
-                }
-            }
-            Step::End(end) => return ControlFlow::Break(end),
-        }
-    }
 }
 
 /// Returns the end of a body once reading has ended: a line that reports a failure, or an I/O error that

@@ -94,8 +94,7 @@ impl Outlet {
             self.release_reservation();
             return true;
         }
-        let is_new_reservation = self.reservation.bytes() == 0;
-        if is_new_reservation {
+        if self.reservation.bytes() == 0 {
             self.reserved_at = Instant::now();
         }
         let must_yield = self.reserved_at.elapsed() >= KEEP_TIMEOUT && self.is_contended();
@@ -115,7 +114,7 @@ impl Outlet {
     /// its buffers. Returns `None` if it must free them now, because it has no reservation or other readers
     /// are waiting for memory.
     pub(super) fn time_to_keep_buffers(&self) -> Option<Duration> {
-        if self.reservation.bytes() > 0 && !self.is_contended() { Some(KEEP_TIMEOUT) } else { None }
+        (self.reservation.bytes() > 0 && !self.is_contended()).then_some(KEEP_TIMEOUT)
     }
 
     /// Records that the reader has freed its buffers.

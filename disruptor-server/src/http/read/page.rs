@@ -32,8 +32,7 @@ impl Page {
     async fn next(&mut self) -> Result<Bytes> {
         loop {
             // A large event comes in several chunks, and the page can't end between them.
-            let is_full = self.event_bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event();
-            if is_full {
+            if self.event_bytes >= MAX_PAGE_BYTES && !self.reading.is_within_event() {
                 return Ok(self.close());
             }
             match self.reading.next(WRITE_BYTES).await {

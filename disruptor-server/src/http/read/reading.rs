@@ -96,16 +96,6 @@ enum Attempt {
     Ended(End),
 }
 
-/// What has ended a wait for new events.
-enum WakeUp {
-    /// The consumer says whether more events may follow.
-    Consumer(Result<bool, ConsumeError>),
-    Stopping,
-    Tick,
-    /// The buffers have been kept for as long as they may be.
-    BuffersExpired,
-}
-
 /// A client that reads events. The server keeps no state for the client after the connection closes.
 #[derive(Debug)]
 pub(super) struct Reading {
@@ -233,15 +223,14 @@ impl Reading {
 
     /// Returns the next step if it is ready without waiting.
     pub(super) fn try_next(&mut self, max_bytes: usize) -> Option<Step> {
-        let must_wait_for_socket_or_memory = self.outlet.room() == 0;
         // If reading has ended, leave it to `Self::next` to report that.
-        if must_wait_for_socket_or_memory || self.end.is_some() {
+        if self.outlet.room() == 0 || self.end.is_some() {
             return None;
         }
         if !self.next_step_may_block() {
             return self.ready_step(max_bytes, None);
         }
-        let Ok(permit) = Arc::clone(&self.filter_permits).try_acquire_owned() else { return None };
+        let permit = Arc::clone(&self.filter_permits).try_acquire_owned().ok()?;
         self.ready_step(max_bytes, Some(permit))
     }
 
@@ -273,45 +262,32 @@ impl Reading {
     /// Waits for new events or a timer. Returns a step if a heartbeat is due or reading has ended. `None`
     /// tells the caller to try to read again.
     async fn wait_for_events(&mut self) -> Option<Step> {
-        match self.wait_for_wake_up().await {
-            WakeUp::Consumer(Ok(true)) => None,
-            WakeUp::Consumer(Ok(false)) => Some(Step::End(self.deleted_or_closed())),
-            WakeUp::Consumer(Err(error)) => Some(Step::End(self.end_for_error(error))),
-            WakeUp::Stopping => Some(Step::End(End::Stopping)),
-            WakeUp::Tick => self.handle_tick(),
-            WakeUp::BuffersExpired => {
-                self.free_buffers();
-                None
-            }
-        }
-    }
-
-    /// Waits for whichever `WakeUp` comes first. If the reader may not keep its buffers while it waits, this
-    /// frees them first.
-    async fn wait_for_wake_up(&mut self) -> WakeUp {
         let keep_time = self.outlet.time_to_keep_buffers();
         if keep_time.is_none() {
             self.free_buffers();
         }
         let expired = async { tokio::time::sleep(keep_time.unwrap_or_default()).await };
         tokio::select! {
-            ready = self.consumer.wait_async() => WakeUp::Consumer(ready),
-            _ = self.stops.wait_for(|stops| *stops) => WakeUp::Stopping,
-            _ = self.ticks.tick() => WakeUp::Tick,
-            () = expired, if keep_time.is_some() => WakeUp::BuffersExpired,
+            ready = self.consumer.wait_async() => match ready {
+                Ok(true) => None,
+                Ok(false) => Some(Step::End(self.deleted_or_closed())),
+                Err(error) => Some(Step::End(self.end_for_error(error))),
+            },
+            () = self.stops.wait_for(|stops| *stops).map(drop) => Some(Step::End(End::Stopping)),
+            _ = self.ticks.tick() => self.handle_tick(),
+            () = expired, if keep_time.is_some() => {
+                self.free_buffers();
+                None
+            }
         }
     }
 
     /// Returns a heartbeat if nothing was sent since the last tick.
     fn handle_tick(&mut self) -> Option<Step> {
-        if self.has_sent_since_tick {
-            self.has_sent_since_tick = false;
-            return None;
-        }
         // The heartbeat counts as sent data, so an idle reader gets one at every second tick.
-        self.has_sent_since_tick = true;
+        self.has_sent_since_tick = !self.has_sent_since_tick;
         // A heartbeat must not come between the chunks of one event.
-        if self.is_within_event() { None } else { Some(Step::Heartbeat) }
+        (self.has_sent_since_tick && !self.is_within_event()).then_some(Step::Heartbeat)
     }
 
     /// Frees all buffers. If they held the unsent rest of an event, the consumer moves back by one event, so
@@ -344,10 +320,8 @@ impl Reading {
         self.outlet.record_sent(bytes.len());
         // Reserve memory for the buffers that remain after this chunk, or else free them. A partly sent event
         // stays allocated as a whole, so its sent bytes count too.
-        let partial_bytes = match &self.partial {
-            Some(partial) => partial.sent_bytes + partial.rest.len(),
-            None => 0,
-        };
+        let partial_bytes =
+            self.partial.as_ref().map_or(0, |partial| partial.sent_bytes + partial.rest.len());
         let kept_bytes = self.consumer.held_bytes() + partial_bytes;
         if !self.outlet.try_reserve_buffers(kept_bytes) {
             self.free_buffers();
@@ -375,9 +349,10 @@ impl Reading {
         let last = self.fill(&mut buffer, wanted_bytes);
         let expected_bytes = buffer.len().min(max_bytes);
         self.next_chunk_capacity = if buffer.is_empty() { 0 } else { expected_bytes + CAPACITY_MARGIN_BYTES };
-        let is_too_large = buffer.len() > max_bytes + SLACK_BYTES;
         match last {
-            Some(last) if is_too_large => self.split_last_event(buffer, last, max_bytes),
+            Some(last) if buffer.len() > max_bytes + SLACK_BYTES => {
+                self.split_last_event(buffer, last, max_bytes)
+            }
             _ => buffer.freeze(),
         }
     }
@@ -396,8 +371,7 @@ impl Reading {
 
     /// Returns the next chunk of a partly sent event. The chunk is empty if `serialize_rest` fails.
     fn continue_event(&mut self, mut partial: Partial, max_bytes: usize) -> Bytes {
-        let is_buffer_freed = partial.rest.is_empty();
-        if is_buffer_freed {
+        if partial.rest.is_empty() {
             let Some(rest) = self.serialize_rest(&partial) else {
                 self.partial = Some(partial);
                 return Bytes::new();
@@ -409,7 +383,7 @@ impl Reading {
         let bytes = Bytes::copy_from_slice(&partial.rest[..max_bytes.min(partial.rest.len())]);
         partial.rest.advance(bytes.len());
         partial.sent_bytes += bytes.len();
-        self.partial = if partial.rest.is_empty() { None } else { Some(partial) };
+        self.partial = (!partial.rest.is_empty()).then_some(partial);
         bytes
     }
 
@@ -426,8 +400,7 @@ impl Reading {
         }
         let is_same_event =
             written.is_some_and(|event| event.sequence == partial.sequence && event.offset == 0);
-        let has_unsent_bytes = buffer.len() > partial.sent_bytes;
-        if is_same_event && has_unsent_bytes {
+        if is_same_event && buffer.len() > partial.sent_bytes {
             return Some(buffer.freeze().slice(partial.sent_bytes..));
         }
         // The consumer hasn't repeated the event, for example because retention has removed it.
@@ -459,7 +432,8 @@ impl Reading {
     /// Tries to serialize one more event into the buffer, without waiting for new events.
     #[inline]
     fn write_next(&mut self, buffer: &mut BytesMut) -> Attempt {
-        if self.is_complete() {
+        if self.has_reached_limit() || self.until.is_some_and(|until| self.consumer.next_sequence() >= until)
+        {
             return Attempt::Ended(End::Complete);
         }
         let follows = self.follows();
@@ -501,11 +475,6 @@ impl Reading {
             }
             other => Attempt::Ended(self.end_for_error(other)),
         }
-    }
-
-    /// Whether the reader has reached its limit of events, or the sequence at which reading ends.
-    fn is_complete(&self) -> bool {
-        self.has_reached_limit() || self.until.is_some_and(|until| self.consumer.next_sequence() >= until)
     }
 
     /// Returns why reading ends if the consumer has no more events, or was interrupted.

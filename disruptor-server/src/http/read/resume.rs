@@ -28,7 +28,10 @@ impl LastEvent {
         client_address: ClientAddress,
         headers: &HeaderMap,
     ) -> Result {
-        let source_service = replicated_service_of(app, name, hosted);
+        // The replicated service whose outputs the pipeline holds, if any.
+        let source_service = hosted.pipeline.spec().service.as_deref().filter(|service| {
+            *service != name && app.cluster.as_ref().is_some_and(|it| it.replicas.has(service))
+        });
         // Each replica of a service has the same outputs under a different instance id, so the id proves
         // nothing there.
         // A pipeline that was restored from a backup with the event passes.
@@ -38,7 +41,9 @@ impl LastEvent {
             return Err(replaced(name, self));
         }
         if self.sequence < hosted.pipeline.stream().committed() {
-            return self.check_time(name, hosted);
+            let has_other_time =
+                self.time.is_some_and(|time| hosted.time_of(self.sequence).is_some_and(|own| own != time));
+            return if has_other_time { Err(replaced(name, self)) } else { Ok(()) };
         }
         // The event isn't committed here. But this server might be a standby that is behind the server that
         // the reader used before, so ask the leader. For a service's outputs, ask the service's leader.
@@ -54,13 +59,6 @@ impl LastEvent {
         let current = find(app, name)?;
         self.check_absent_here(app, &current, source_service)?;
         Err(replaced(name, self))
-    }
-
-    /// Fails with 410 if the committed event with this sequence has another time.
-    fn check_time(self, name: &str, hosted: &Hosted) -> Result {
-        let Some(time) = self.time else { return Ok(()) };
-        let has_other_time = hosted.time_of(self.sequence).is_some_and(|own| own != time);
-        if has_other_time { Err(replaced(name, self)) } else { Ok(()) }
     }
 
     /// Tells the reader to retry if this server has an event at `self.sequence`, even an uncommitted one, or
@@ -99,17 +97,6 @@ impl LastEvent {
     }
 }
 
-/// Returns the replicated service whose outputs the pipeline `name` holds, if any.
-fn replicated_service_of<'a>(app: &Shared, name: &str, hosted: &'a Hosted) -> Option<&'a str> {
-    let service = hosted.pipeline.spec().service.as_deref()?;
-    let is_log = service == name;
-    if is_log {
-        return None;
-    }
-    let cluster = app.cluster.as_ref()?;
-    if cluster.replicas.has(service) { Some(service) } else { None }
-}
-
 /// Returns the 410 for a reader whose `last` event isn't in the pipeline `name`.
 fn replaced(name: &str, last: LastEvent) -> ApiError {
     let detail = format!("the pipeline `{name}` was replaced: it doesn't have the event {last}");
@@ -121,7 +108,5 @@ fn replaced(name: &str, last: LastEvent) -> ApiError {
 /// Whether a service on this server may still produce outputs that another replica already has.
 fn is_behind(app: &Shared, service: &str) -> bool {
     let status = app.pipelines.services().get(service).map(|host| host.status());
-    let Some(status) = status else { return true };
-    let has_caught_up = status.phase == ServicePhase::Live && status.processed >= status.committed;
-    !has_caught_up
+    status.is_none_or(|status| status.phase != ServicePhase::Live || status.processed < status.committed)
 }

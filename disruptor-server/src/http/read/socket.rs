@@ -64,8 +64,7 @@ async fn serve(socket: WebSocket, mut reading: Reading) {
     let Some(end) = end else { return };
     // Tell the client why reading has ended, and wait until the client confirms with a close frame.
     let close = async {
-        let is_sent = send_end(&mut sender, &end).await.is_some();
-        if is_sent {
+        if send_end(&mut sender, &end).await.is_some() {
             client_closed.await;
         }
     };

@@ -116,13 +116,14 @@ fn parse_from(text: &str) -> Result<FromNumber> {
     }
 }
 
-fn parse_since(text: &str) -> Result<SystemTime> {
-    parse_time(text).map_err(|reason| ApiError::invalid_parameter(format!("`since` is invalid: {reason}")))
-}
-
 /// Returns the start that `from`, `since` and `key` select.
 async fn start_from_parameters(hosted: &Arc<Hosted>, query: &ReadQuery) -> Result<Start> {
-    let since = query.since.as_deref().map(parse_since).transpose()?;
+    let since = query
+        .since
+        .as_deref()
+        .map(parse_time)
+        .transpose()
+        .map_err(|reason| ApiError::invalid_parameter(format!("`since` is invalid: {reason}")))?;
     if query.from.as_deref() == Some("live") {
         return Ok(Start::At(hosted.pipeline.stream().committed()));
     }
@@ -208,14 +209,12 @@ fn gone(app: &App, hosted: &Hosted, wanted: Sequence, first: Sequence) -> ApiErr
 fn cause_of_missing_outputs(app: &App, pipeline: &Pipeline) -> Option<&'static str> {
     let definition = pipeline.spec();
     // A service consists of two pipelines: its log and its outputs.
-    let is_outputs = definition.service.is_some() && !is_log(definition);
-    if !is_outputs {
+    if definition.service.is_none() || is_log(definition) {
         return None;
     }
     // Retention isn't the only possible cause. A server that has started the service from a snapshot lacks
     // the outputs of the calls before that snapshot.
-    let retains_all = matches!(definition.retention.unwrap_or_default(), Retention::All);
-    if retains_all {
+    if matches!(definition.retention.unwrap_or_default(), Retention::All) {
         Some("this server started from a snapshot")
     } else if app.cluster.is_some() {
         Some("of retention, or because this server started from a snapshot")

@@ -52,8 +52,7 @@ pub(super) async fn run_queries(
         let query = || service.backend.query(name, bodies, identity, limits, payer);
         let responding = send_with_retries(app, service, limits.arrived, limits.timeout, query).await?;
         // `after` is negative unless the service must have processed a sequence before it answers.
-        let waits_for_sequence = limits.after >= 0;
-        let answers = if waits_for_sequence {
+        let answers = if limits.after >= 0 {
             wait_for_reply_after(app, service, responding, limits.after).await
         } else {
             responding.await
@@ -120,8 +119,7 @@ pub(super) async fn send_with_retries<T>(
             Err(error) => error,
         };
         let Some(max_wait) = retry_time_limit(&error, timeout) else { return Err(error) };
-        let has_changed = Box::pin(wait_for_change(app, changed, arrived + max_wait)).await;
-        if !has_changed {
+        if !Box::pin(wait_for_change(app, changed, arrived + max_wait)).await {
             return Err(error);
         }
     }

@@ -93,20 +93,12 @@ struct Losses {
 }
 
 impl Losses {
-    /// Returns the initial state for a counter of lost events. `total` is the first value read from it.
-    fn baseline(kind: AlertKind, total: u64) -> Self {
-        // The `Expired` counter (events that retention removed before they were handled) survives restarts.
-        // Its first value can include old losses, which must not raise a new alert.
-        let already_seen = if kind == AlertKind::Expired { total } else { 0 };
-        Self { total: already_seen, ..Self::default() }
-    }
-
     /// Returns the updated state, given `total`, the latest value of a counter of lost events.
     fn update(self, total: u64, now: Instant) -> Self {
         // A counter that decreases has been reset, so its whole value is new.
         let added = total.checked_sub(self.total).unwrap_or(total);
-        let is_last_loss_recent = self.last.is_some_and(|last| now - last < LOSS_WINDOW);
-        let carried_over = if is_last_loss_recent { self.recent } else { 0 };
+        let carried_over =
+            if self.last.is_some_and(|last| now - last < LOSS_WINDOW) { self.recent } else { 0 };
         let last = if added > 0 { Some(now) } else { self.last };
         Self { total, recent: carried_over + added, last }
     }
@@ -148,7 +140,11 @@ impl Alerts {
         let status = &sample.status;
         let mut count = |kind: AlertKind, name: &str, total: u64| {
             let key = (kind, Subject::new(&status.name, name));
-            let losses = earlier.get(&key).copied().unwrap_or_else(|| Losses::baseline(kind, total));
+            // The `Expired` counter survives restarts. Its first value can include old losses, which must not
+            // raise a new alert.
+            let already_seen = if kind == AlertKind::Expired { total } else { 0 };
+            let losses =
+                earlier.get(&key).copied().unwrap_or(Losses { total: already_seen, ..Losses::default() });
             self.losses.insert(key, losses.update(total, now));
         };
         for input in &status.inputs {
@@ -206,8 +202,36 @@ impl Alerts {
     /// Applies all rules to an observation. `overrides` replaces some of the default limits.
     fn find(&self, observed: &Observed, overrides: &AlertOverrides, now: SystemTime) -> Vec<Finding> {
         let mut found = Vec::new();
-        find_in_server(observed, &mut found);
-        find_in_storage(observed, &mut found);
+        found.extend(observed.space.and_then(rules::disk));
+        found.extend(observed.limits.iter().filter_map(rules::system_limit));
+        found.extend(observed.shortages.iter().copied().map(rules::memory));
+        found.extend(observed.configuration.iter().map(|(name, it)| rules::configuration(it).of(name)));
+        found.extend(observed.has_failed_reload.then(rules::failed_reload));
+        found.extend(rules::servers_down(&observed.down));
+        found.extend(observed.lost.iter().map(|name| rules::lost().of(name)));
+        // An outage under the name `CLUSTER` affects all replicated pipelines, and is reported below as
+        // critical. The warning that a part of the cluster is unreachable would then add nothing.
+        if !observed.outages.0.contains_key(CLUSTER)
+            && let Some(reason) = &observed.cluster_problem
+        {
+            found.push(rules::cluster_unreachable(reason));
+        }
+        found.extend(observed.outages.0.iter().filter_map(|(name, outage)| rules::outage(name, outage)));
+        for (pipeline, record) in &observed.scrubs {
+            found.extend(rules::scrub_problems(pipeline, record));
+        }
+        for (pipeline, text) in &observed.warnings {
+            found.push(rules::replication_warning(pipeline.as_deref(), text));
+        }
+        for (pipeline, path) in &observed.moved_aside {
+            found.push(rules::moved_aside(path).of(pipeline));
+        }
+        for (pipeline, letters) in &observed.letters {
+            found.push(rules::dead_letters(letters).of(pipeline));
+        }
+        for (pipeline, reason) in &observed.unreadable_letters {
+            found.push(rules::unreadable_letters(reason).of(pipeline));
+        }
         for sample in &observed.samples {
             let own = self.find_in_pipeline(sample, overrides, now);
             found.extend(own.into_iter().map(|finding| finding.of(&sample.status.name)));
@@ -288,43 +312,6 @@ impl Alerts {
         // `Critical` is the first variant of the levels, so it sorts first.
         alerts.sort_by(|a, b| (a.level, a.kind, &a.pipeline).cmp(&(b.level, b.kind, &b.pipeline)));
         alerts
-    }
-}
-
-/// Adds the findings about the server's resources, the cluster, and the pipelines that take no events.
-fn find_in_server(observed: &Observed, found: &mut Vec<Finding>) {
-    found.extend(observed.space.and_then(rules::disk));
-    found.extend(observed.limits.iter().filter_map(rules::system_limit));
-    found.extend(observed.shortages.iter().copied().map(rules::memory));
-    found.extend(observed.configuration.iter().map(|(name, it)| rules::configuration(it).of(name)));
-    found.extend(observed.has_failed_reload.then(rules::failed_reload));
-    found.extend(rules::servers_down(&observed.down));
-    found.extend(observed.lost.iter().map(|name| rules::lost().of(name)));
-    // An outage under the name `CLUSTER` affects all replicated pipelines, and is reported below as critical.
-    // The warning that a part of the cluster is unreachable would then add nothing.
-    let has_cluster_outage = observed.outages.0.contains_key(CLUSTER);
-    if !has_cluster_outage && let Some(reason) = &observed.cluster_problem {
-        found.push(rules::cluster_unreachable(reason));
-    }
-    found.extend(observed.outages.0.iter().filter_map(|(name, outage)| rules::outage(name, outage)));
-}
-
-/// Adds the findings about what the pipelines have stored: their files, replicas and dead letters.
-fn find_in_storage(observed: &Observed, found: &mut Vec<Finding>) {
-    for (pipeline, record) in &observed.scrubs {
-        found.extend(rules::scrub_problems(pipeline, record));
-    }
-    for (pipeline, text) in &observed.warnings {
-        found.push(rules::replication_warning(pipeline.as_deref(), text));
-    }
-    for (pipeline, path) in &observed.moved_aside {
-        found.push(rules::moved_aside(path).of(pipeline));
-    }
-    for (pipeline, letters) in &observed.letters {
-        found.push(rules::dead_letters(letters).of(pipeline));
-    }
-    for (pipeline, reason) in &observed.unreadable_letters {
-        found.push(rules::unreadable_letters(reason).of(pipeline));
     }
 }
 

@@ -43,7 +43,14 @@ impl Stage<'_> {
         let mut finding = match violation.reason {
             AlertReason::Halted => alert(
                 AlertKind::Halted,
-                format!("{name} has halted: {}", self.halt_reason().unwrap_or_default()),
+                format!(
+                    "{name} has halted: {}",
+                    self.details
+                        .supervisor_status
+                        .as_ref()
+                        .and_then(|it| it.halted.as_deref())
+                        .unwrap_or_default()
+                ),
                 "No events are skipped while it is halted.".to_owned(),
             ),
             AlertReason::Stuck => {
@@ -128,11 +135,6 @@ impl Stage<'_> {
             }
             _ => return None,
         })
-    }
-
-    /// Returns why the stage has halted, if it has.
-    fn halt_reason(&self) -> Option<&str> {
-        self.details.supervisor_status.as_ref()?.halted.as_deref()
     }
 
     /// Returns the stage's last error as `: ERROR`, to end an alert's text, or an empty string.

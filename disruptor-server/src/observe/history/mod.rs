@@ -88,8 +88,7 @@ impl Track {
         // Each point of `day` merges `MERGED_POINTS` (12) points of `hour`. For example, step 2 of `day`
         // merges the steps 13 to 24 of `hour`, and so is complete once `step` reaches 24.
         let last_complete_day_step = step / MERGED_POINTS;
-        let is_day_up_to_date = self.day.end() == last_complete_day_step;
-        if !is_day_up_to_date {
+        if self.day.end() != last_complete_day_step {
             let last = last_complete_day_step * MERGED_POINTS;
             let first = last + 1 - MERGED_POINTS;
             let merged = Point::merge(self.hour.window(first..=last));
@@ -126,8 +125,7 @@ impl Track {
         if let Some(all_latencies) = latencies
             && all_latencies.count() > 0
         {
-            let at_last_sample = self.last_latencies.take().unwrap_or_default();
-            self.last_latencies = Some(all_latencies.clone());
+            let at_last_sample = self.last_latencies.replace(all_latencies.clone()).unwrap_or_default();
             let new_latencies = all_latencies.since(&at_last_sample);
             let Latency { p50, p99, .. } = new_latencies.summary().unwrap_or_default();
             point.p50 = rounded(p50.as_secs_f64());
@@ -180,8 +178,7 @@ impl MetricsHistory {
     pub(super) fn until_next_point(now: SystemTime) -> Duration {
         let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let next_step = since_epoch.as_secs() / STEP_SECONDS + 1;
-        let next_point_at = Duration::from_secs(next_step * STEP_SECONDS);
-        next_point_at - since_epoch
+        Duration::from_secs(next_step * STEP_SECONDS) - since_epoch
     }
 
     /// Adds a point for each pipeline in `samples`, and forgets all other pipelines. `elapsed` is the time

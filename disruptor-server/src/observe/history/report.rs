@@ -66,19 +66,6 @@ impl Frame {
         let mut stored = series.window(self.first_stored..=last_stored);
         (0..self.steps).map(|_| Point::merge(stored.by_ref().take(self.stored_per_step as usize))).collect()
     }
-
-    /// Returns one point for each step of the response, combined from all stages of a pipeline. It has the
-    /// stages' highest backlog and latency, and the sum of their failures.
-    fn points_of_all_stages(&self, tracks: &Tracks) -> Vec<Option<Point>> {
-        let mut merged = vec![None::<Point>; self.steps as usize];
-        for track in tracks.stages.values() {
-            for (so_far, point) in merged.iter_mut().zip(self.points(track)) {
-                // The merged `rate` is meaningless across stages, and the caller ignores it.
-                *so_far = Point::merge([*so_far, point].into_iter());
-            }
-        }
-        merged
-    }
 }
 
 /// Returns one metric for each step, or `None` for a step without data.
@@ -123,7 +110,14 @@ impl MetricsHistory {
     pub(crate) fn all(&self, span: Span, max_points: Option<u64>) -> ServerHistory {
         let frame = Frame::new(self, span, max_points);
         let summary = |(name, tracks): (&String, &Tracks)| {
-            let stages = frame.points_of_all_stages(tracks);
+            // The stages' highest backlog and latency, and the sum of their failures. The merged `rate` is
+            // meaningless.
+            let mut stages = vec![None; frame.steps as usize];
+            for track in tracks.stages.values() {
+                for (so_far, point) in stages.iter_mut().zip(frame.points(track)) {
+                    *so_far = Point::merge([*so_far, point].into_iter());
+                }
+            }
             build!(PipelineSummary {
                 name: name.clone(),
                 published: values_of(&frame.points(&tracks.published), |point| point.rate),

@@ -86,16 +86,13 @@ impl Series {
     /// onward are removed first.
     pub(super) fn put(&mut self, step: u64, point: Option<Point>, max_points: u64) {
         if step <= self.end {
-            let replaced_points = self.end + 1 - step;
-            self.cut_end(replaced_points);
+            self.cut_end(self.end + 1 - step);
         } else if self.length > 0 {
-            let gap = Run { point: None, length: step - self.end - 1 };
-            self.append(gap);
+            self.append(Run { point: None, length: step - self.end - 1 });
         }
         self.append(Run { point, length: 1 });
         self.end = step;
-        let excess_points = self.length.saturating_sub(max_points);
-        self.cut_start(excess_points);
+        self.cut_start(self.length.saturating_sub(max_points));
     }
 
     /// Removes the first `count` points.
@@ -163,11 +160,11 @@ impl Series {
             series.append(Run { length: run.length.min(max_points), ..run });
         }
         // An intact series keeps to the limit, and has at most one point for each step up to `end`.
-        let is_intact = series.length <= max_points && series.length <= end;
-        if !is_intact {
-            return Self::default();
+        if series.length <= max_points && series.length <= end {
+            Self { end, ..series }
+        } else {
+            Self::default()
         }
-        Self { end, ..series }
     }
 }
 

@@ -69,7 +69,21 @@ impl Observer {
     /// Returns the metrics of the sources whose names pass `is_wanted`. If `http` is `Some`, the result also
     /// has the metrics and alerts of the server as a whole.
     fn scrape(&self, http: Option<HttpMetrics>, is_wanted: &dyn Fn(&str) -> bool) -> String {
-        let replicas = self.wanted_replicas(is_wanted);
+        let mut replicas = Vec::new();
+        if let Some(cluster) = &self.cluster {
+            for (pipeline, status) in cluster.replicas.statuses() {
+                if is_wanted(&pipeline)
+                    && let Some(details) = cluster.replicas.details(&pipeline)
+                {
+                    replicas.push(Replica {
+                        lag_time: cluster.replicas.lag_time(&pipeline),
+                        pipeline,
+                        status,
+                        details,
+                    });
+                }
+            }
+        }
         // A scrape never evaluates the alert rules itself.
         let mut alerts = self.last_alerts();
         alerts.retain(|alert| alert.pipeline.as_deref().map_or(http.is_some(), is_wanted));
@@ -83,23 +97,6 @@ impl Observer {
         let mut text = String::new();
         text::encode_registry(&mut text, &registry).expect("a string takes all text");
         text
-    }
-
-    /// Returns this server's replica of each wanted pipeline. Without a cluster, there are none.
-    fn wanted_replicas(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Replica> {
-        let Some(cluster) = &self.cluster else { return Vec::new() };
-        let mut replicas = Vec::new();
-        for (name, status) in cluster.replicas.statuses().into_iter().filter(|(name, _)| is_wanted(name)) {
-            if let Some(details) = cluster.replicas.details(&name) {
-                replicas.push(Replica {
-                    lag_time: cluster.replicas.lag_time(&name),
-                    pipeline: name,
-                    status,
-                    details,
-                });
-            }
-        }
-        replicas
     }
 }
 
@@ -182,9 +179,7 @@ impl Scrape {
         for (name, help, read) in PIPELINES {
             // Omit the counters of a pipeline that isn't open. Prometheus would interpret their value of 0 as
             // a counter reset.
-            let is_counter = name.ends_with("_total");
-            let is_omitted = |sample: &Sample| is_counter && sample.is_closed;
-            let shown = self.samples.iter().filter(|sample| !is_omitted(sample));
+            let shown = self.samples.iter().filter(|sample| !(sample.is_closed && name.ends_with("_total")));
             let values = shown.map(|sample| (labels(&sample.status.name, []), read(&sample.status)));
             write_metric(out, name, help, values)?;
         }
@@ -241,8 +236,7 @@ impl Scrape {
 
         let phases = self.services().flat_map(|(service, status)| {
             services::PHASES.map(|phase| {
-                let is_current = status.phase == phase;
-                (labels(service, [("phase", &phase.to_string())]), u64::from(is_current))
+                (labels(service, [("phase", &phase.to_string())]), u64::from(status.phase == phase))
             })
         });
         let help = "1 for the service's current phase, and 0 for the other phases";
@@ -280,15 +274,15 @@ impl Scrape {
         let counted = stages.iter().filter(|stage| stage.has_counts);
         let outcomes = counted.flat_map(|Stage { labels, status, .. }| {
             let counts = &status.counts;
-            let label = |outcome: &str| [&labels[..], &[("outcome", outcome.to_owned())]].concat();
             [
-                (label("passed"), counts.passed),
-                (label("filtered"), counts.filtered),
-                (label("rejected"), counts.rejected),
-                (label("dead"), counts.dead),
-                (label("expired"), counts.expired),
-                (label("uncounted"), counts.uncounted),
+                ("passed", counts.passed),
+                ("filtered", counts.filtered),
+                ("rejected", counts.rejected),
+                ("dead", counts.dead),
+                ("expired", counts.expired),
+                ("uncounted", counts.uncounted),
             ]
+            .map(|(outcome, count)| ([&labels[..], &[("outcome", outcome.to_owned())]].concat(), count))
         });
         write_metric(
             out,
@@ -296,25 +290,21 @@ impl Scrape {
             "Events before the stage's position, by outcome",
             outcomes,
         )?;
-        encode_latencies(&stages, out)
+        let help = "Time from an event's publication until the stage handled it";
+        let mut metric = out.encode_descriptor("stage_latency_seconds", help, None, MetricType::Histogram)?;
+        for Stage { labels, details, .. } in &stages {
+            let Some(histogram) = details.histogram() else { continue };
+            let sum = histogram.sum().as_secs_f64();
+            let count = histogram.count();
+            metric.encode_family(labels)?.encode_histogram::<NoLabelSet>(
+                sum,
+                count,
+                &buckets(histogram),
+                None,
+            )?;
+        }
+        Ok(())
     }
-}
-
-fn encode_latencies(stages: &[Stage<'_>], out: &mut DescriptorEncoder<'_>) -> fmt::Result {
-    let help = "Time from an event's publication until the stage handled it";
-    let mut metric = out.encode_descriptor("stage_latency_seconds", help, None, MetricType::Histogram)?;
-    for Stage { labels, details, .. } in stages {
-        let Some(histogram) = details.histogram() else { continue };
-        let sum = histogram.sum().as_secs_f64();
-        let count = histogram.count();
-        metric.encode_family(labels)?.encode_histogram::<NoLabelSet>(
-            sum,
-            count,
-            &buckets(histogram),
-            None,
-        )?;
-    }
-    Ok(())
 }
 
 /// Returns the label `pipeline`, followed by the labels in `more`.

@@ -180,12 +180,9 @@ impl Exchange {
 
     /// Whether any request will still be answered.
     fn owes_outcomes(&self) -> bool {
-        let has_outcomes = self.calls.as_ref().is_ok_and(|calls| calls.has_outcomes());
-        if has_outcomes || self.refused_call.is_some() {
-            return true;
-        }
-        let has_running_requests = self.unanswered_calls > 0 || self.queries.unanswered() > 0;
-        has_running_requests && !self.is_ended_by_service
+        self.calls.as_ref().is_ok_and(|calls| calls.has_outcomes())
+            || self.refused_call.is_some()
+            || ((self.unanswered_calls > 0 || self.queries.unanswered() > 0) && !self.is_ended_by_service)
     }
 
     /// Receives and sends until neither can continue, and then runs the checks that are due. An error ends
@@ -272,16 +269,17 @@ impl Exchange {
             return Ok(false);
         }
         // The previous batch must be in the log before the next batch is read.
-        let is_previous_batch_in_log = self.admit_to_log(context);
-        if !is_previous_batch_in_log {
+        if !self.admit_to_log(context) {
             return Ok(false);
         }
         // A read error is handled last, so that the calls that came before the error still reach the log.
         let read_result = self.read_frames(context);
-        let is_new_batch_in_log = self.admit_to_log(context);
         // If the client has asked to leave its session, its earlier calls must be in the log first.
-        if is_new_batch_in_log {
-            self.leave_if_asked();
+        if self.admit_to_log(context)
+            && std::mem::take(&mut self.has_pending_leave)
+            && let Ok(calls) = &self.calls
+        {
+            calls.leave();
         }
         match read_result {
             Err(End::Gone) => return Err(End::Gone),
@@ -289,18 +287,6 @@ impl Exchange {
             Ok(()) => {}
         }
         Ok(self.requests_read != requests_before)
-    }
-
-    /// Passes on the client's request to close its session, if there is a new one.
-    #[inline]
-    fn leave_if_asked(&mut self) {
-        if !self.has_pending_leave {
-            return;
-        }
-        self.has_pending_leave = false;
-        if let Ok(calls) = &self.calls {
-            calls.leave();
-        }
     }
 
     /// Handles the frames that have arrived, until a limit in `may_read` is reached.
@@ -316,8 +302,7 @@ impl Exchange {
             // At the limit, `may_read` still lets the server read from a client with a session, to see that
             // the client is alive. If the message that was just read has calls or queries, leave it in the
             // inbox.
-            let is_at_limit = self.unanswered_calls >= max_unanswered;
-            if is_at_limit && self.inbox.has_requests() {
+            if self.unanswered_calls >= max_unanswered && self.inbox.has_requests() {
                 break;
             }
             if self.unanswered_calls >= reserved_replies && self.inbox.is_at_call() {
@@ -370,25 +355,19 @@ impl Exchange {
     fn may_read(&mut self, max_unanswered: usize) -> bool {
         // Keep replies from piling up on the server. The protocol already limits the unacknowledged calls,
         // but a client can get around that by acknowledging replies that it hasn't read.
-        if self.unanswered_calls >= max_unanswered && !self.may_read_for_signs_of_life() {
+        // A client with a session times out if it is silent, so the server reads on until it meets a message
+        // with calls or queries.
+        if self.unanswered_calls >= max_unanswered && (!self.has_session() || self.inbox.has_requests()) {
             return false;
         }
         // This is `>` and not `>=`: a client may run `MAX_QUERIES` queries, and still send calls and
         // cancellations.
-        let has_too_many_queries = self.queries.unanswered() > MAX_QUERIES;
         // Only one refused call can be kept, so read no further call until its error is written.
-        if has_too_many_queries || self.refused_call.is_some() {
+        if self.queries.unanswered() > MAX_QUERIES || self.refused_call.is_some() {
             return false;
         }
         let staged_bytes = self.calls.as_ref().map_or(0, |calls| calls.staged_bytes());
         self.socket.batch_has_room(staged_bytes)
-    }
-
-    /// Whether to keep reading although too many calls are unanswered. A client with a session times out if
-    /// it is silent, so the server reads on until it meets a message with calls or queries.
-    #[inline]
-    fn may_read_for_signs_of_life(&self) -> bool {
-        self.has_session() && !self.inbox.has_requests()
     }
 
     /// Whether the client has connected with an open session. Only then is its silence limited.
@@ -445,47 +424,28 @@ impl Exchange {
 
     /// Sends the outcomes that have arrived, as far as the socket takes them. Returns whether there were any.
     fn send(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
-        self.collect_outcomes(context);
+        if !self.is_ended_by_service
+            && let Ok(calls) = &mut self.calls
+            && let Err(error) = calls.poll_outcomes(self.inbox.acknowledged, context)
+        {
+            self.is_ended_by_service = true;
+            self.begin_to_end(self.client_context.end_for_service_error(error));
+        }
         let mut has_written_any = false;
         loop {
-            while self.socket.has_room() && self.write_outcomes(context) {
+            while self.socket.has_room()
+                && (self.write_refusal() || self.write_replies() || self.write_answer(context))
+            {
                 has_written_any = true;
             }
             // If the outgoing message still has room, the loop above ended because no outcome was left.
             // Otherwise more outcomes may be waiting, so repeat if the flush makes room.
             let has_written_all = self.socket.has_room();
-            let has_room_after_flush = self.flush(context)?;
+            let has_room_after_flush = self.socket.poll_send(context)?.is_ready() || self.socket.has_room();
             if has_written_all || !has_room_after_flush {
                 return Ok(has_written_any);
             }
         }
-    }
-
-    /// Moves the calls' new replies and errors from the service into `self.calls`, where they wait to be
-    /// written. If the service has ended the connection, this begins to end it here too.
-    #[inline]
-    fn collect_outcomes(&mut self, context: &mut Context<'_>) {
-        if self.is_ended_by_service {
-            return;
-        }
-        let Ok(calls) = &mut self.calls else { return };
-        if let Err(error) = calls.poll_outcomes(self.inbox.acknowledged, context) {
-            self.is_ended_by_service = true;
-            self.begin_to_end(self.client_context.end_for_service_error(error));
-        }
-    }
-
-    /// Sends as much of the outgoing message as the socket takes. Returns whether more frames fit now.
-    #[inline]
-    fn flush(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
-        let has_sent_all = self.socket.poll_send(context)?.is_ready();
-        Ok(has_sent_all || self.socket.has_room())
-    }
-
-    /// Appends the first of these that is ready to the outgoing message: the error of a refused call, a batch
-    /// of replies to calls, or the answer to one query. Returns false if nothing is ready.
-    fn write_outcomes(&mut self, context: &mut Context<'_>) -> bool {
-        self.write_refusal() || self.write_replies() || self.write_answer(context)
     }
 
     /// Appends the error of a refused call. Returns false if there is none.
@@ -551,9 +511,8 @@ impl Exchange {
     fn send_heartbeat(&mut self, tick: Duration, context: &mut Context<'_>) -> Result<(), End> {
         self.since_heartbeat += tick;
         // Heartbeats should be at most a third of the allowed silence apart.
-        let gap_at_next_tick = self.since_heartbeat + tick;
-        let is_due = gap_at_next_tick > self.silence.for_heartbeats() / 3;
-        if !is_due || self.socket.has_unsent_bytes() {
+        if self.since_heartbeat + tick <= self.silence.for_heartbeats() / 3 || self.socket.has_unsent_bytes()
+        {
             return Ok(());
         }
         self.since_heartbeat = Duration::ZERO;
@@ -578,7 +537,9 @@ impl Exchange {
         }
         // A leader that is cut off may be replaced without noticing.
         leadership::confirm(&self.client_context, self.silence.for_leadership())?;
-        self.check_client_reads(tick, client_timeout)?;
+        if self.client_read_stall.stuck_for(self.socket.sending_progress(), tick) >= client_timeout {
+            return Err(End::Gone);
+        }
         self.check_service_replies(tick)?;
         self.check_client_sends(tick, client_timeout)
     }
@@ -595,22 +556,15 @@ impl Exchange {
         if is_urgent { usual.min(SHORT_TIMEOUT) } else { usual }
     }
 
-    /// Fails if there are unsent bytes, and the client has taken none of them for as long as `limit`.
-    fn check_client_reads(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
-        let stuck_for = self.client_read_stall.stuck_for(self.socket.sending_progress(), tick);
-        if stuck_for >= limit { Err(End::Gone) } else { Ok(()) }
-    }
-
     /// Fails if calls have waited for `SERVICE_TIMEOUT` without any outcome.
     fn check_service_replies(&mut self, tick: Duration) -> Result<(), End> {
         // If the socket has unsent bytes, the cause may be a slow client, so don't blame the service.
         let awaits_service = self.unanswered_calls > 0 && !self.socket.has_unsent_bytes();
-        let progress = if awaits_service { Some(self.outcomes_written) } else { None };
+        let progress = awaits_service.then_some(self.outcomes_written);
         if self.service_stall.stuck_for(progress, tick) < SERVICE_TIMEOUT {
             return Ok(());
         }
-        let is_too_busy_to_admit = self.deferred_batch.is_some();
-        let error = if is_too_busy_to_admit { CallError::Busy } else { CallError::Timeout };
+        let error = if self.deferred_batch.is_some() { CallError::Busy } else { CallError::Timeout };
         Err(self.client_context.failure(error).into())
     }
 
@@ -620,24 +574,15 @@ impl Exchange {
     /// successful write to the socket never counts, because the kernel accepts bytes for a client that is
     /// long gone.
     fn check_client_sends(&mut self, tick: Duration, limit: Duration) -> Result<(), End> {
-        let progress =
-            if self.has_session() { self.progress_in_bytes() } else { self.progress_in_requests() };
-        let idle_for = self.client_send_stall.stuck_for(progress, tick);
-        if idle_for >= limit { Err(End::Idle) } else { Ok(()) }
-    }
-
-    /// Returns the number of bytes received so far, which shows whether a client with a session is alive. If
-    /// the server is behind with reading, the client isn't to blame, so `None` resets the idle timeout.
-    fn progress_in_bytes(&self) -> Option<u64> {
-        if self.has_read_all { Some(self.socket.received_bytes()) } else { None }
-    }
-
-    /// Returns the counter that shows whether a client without a session is active: its requests so far.
-    /// Returns `None`, which resets the idle timeout, while the client is waiting for the server.
-    fn progress_in_requests(&self) -> Option<u64> {
-        let waits_for_server =
-            self.owes_outcomes() || self.socket.has_unsent_bytes() || self.inbox.is_throttled();
-        if waits_for_server { None } else { Some(self.requests_read) }
+        let progress = if self.has_session() {
+            // If the server is behind with reading, the client isn't to blame, so `None` resets the timeout.
+            self.has_read_all.then(|| self.socket.received_bytes())
+        } else {
+            let waits_for_server =
+                self.owes_outcomes() || self.socket.has_unsent_bytes() || self.inbox.is_throttled();
+            (!waits_for_server).then_some(self.requests_read)
+        };
+        if self.client_send_stall.stuck_for(progress, tick) >= limit { Err(End::Idle) } else { Ok(()) }
     }
 }
 

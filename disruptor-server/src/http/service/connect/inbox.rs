@@ -118,25 +118,19 @@ impl Inbox {
             if let Some(next_second) = &mut self.next_second {
                 ready!(next_second.as_mut().poll(context));
             }
-            self.allow_waiting_requests(client_context);
+            // A request counts as arrived only when the rate limit allows it.
+            self.arrived = Instant::now();
+            self.allowed_requests = guard::admit(
+                &client_context.app.settings(),
+                &self.client,
+                self.arrived,
+                self.waiting_requests,
+            );
+            self.waiting_requests -= self.allowed_requests;
+            self.next_second = (self.waiting_requests > 0)
+                .then(|| Box::pin(sleep_until(self.client.next_second(self.arrived).into())));
         }
         Poll::Ready(())
-    }
-
-    /// Allows as many of the waiting requests as the rate limit permits now. If some still wait, this sets a
-    /// timer for the next second.
-    #[inline]
-    fn allow_waiting_requests(&mut self, client_context: &ClientContext) {
-        // A request counts as arrived only when the rate limit allows it.
-        self.arrived = Instant::now();
-        self.allowed_requests =
-            guard::admit(&client_context.app.settings(), &self.client, self.arrived, self.waiting_requests);
-        self.waiting_requests -= self.allowed_requests;
-        self.next_second = if self.waiting_requests > 0 {
-            Some(Box::pin(sleep_until(self.client.next_second(self.arrived).into())))
-        } else {
-            None
-        };
     }
 
     /// Whether the rest of the current message has calls or queries.
@@ -209,10 +203,9 @@ impl Inbox {
     fn is_allowed_now(&self, frame: Frame<'_>, credit: usize) -> bool {
         match frame {
             Frame::Call { number, .. } | Frame::BinaryCall { number, .. } => {
-                let is_ascending = number >= self.next_call;
-                let is_within_credit = number < self.acknowledged.saturating_add(credit as u64);
-                let has_kind_of_first_call = self.call_kind.is_none_or(|kind| kind == frame.kind());
-                is_ascending && is_within_credit && has_kind_of_first_call
+                number >= self.next_call
+                    && number < self.acknowledged.saturating_add(credit as u64)
+                    && self.call_kind.is_none_or(|kind| kind == frame.kind())
             }
             Frame::Ack { below } => below >= self.acknowledged,
             Frame::Query { .. } | Frame::Received { .. } | Frame::Leave | Frame::Cancel { .. } => true,

@@ -28,14 +28,11 @@ pub(super) fn confirm(client_context: &ClientContext, silence: Duration) -> Resu
     // `wait_until_unconfirmed` uses this for new connections, which have no `silence` of their own yet.
     check.silence = Some(silence);
 
-    let check_interval = silence / 10;
     let since_last_check = check.began.map_or(Duration::MAX, |began| now - began);
-    let is_check_due = !check.is_running && since_last_check >= check_interval;
-    if is_check_due {
+    if !check.is_running && since_last_check >= silence / 10 {
         // Checks run only while there are connections, so the last check may be long ago. A failure from
         // that long ago no longer counts.
-        let follows_long_gap = since_last_check >= 2 * silence;
-        if follows_long_gap {
+        if since_last_check >= 2 * silence {
             check.unconfirmed_since = None;
         }
         // The leader counts as unconfirmed until `ask_majority` succeeds and clears this.
@@ -45,8 +42,7 @@ pub(super) fn confirm(client_context: &ClientContext, silence: Duration) -> Resu
         tokio::spawn(ask_majority(Arc::clone(cluster), Arc::clone(&client_context.service), silence));
     }
 
-    let is_overdue = check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4);
-    if is_overdue {
+    if check.unconfirmed_since.is_some_and(|since| now - since >= silence / 4) {
         return Err(ApiError::later("no majority confirms this leader").help("connect to another server"));
     }
     Ok(())
@@ -56,13 +52,12 @@ pub(super) fn confirm(client_context: &ClientContext, silence: Duration) -> Resu
 async fn ask_majority(cluster: Arc<Cluster>, service: Arc<ServiceHost>, timeout: Duration) {
     // `read_index` succeeds only if a majority confirms the leader. The index itself isn't needed.
     let answer = tokio::time::timeout(timeout, cluster.read_index(&service.name)).await;
-    let is_confirmed_in_time = matches!(answer, Ok(Ok(_)));
     // The confirmed leader might be another server, so check this server's role too. A service that isn't
     // replicated has no status, and counts as led by this server.
     let is_leader = cluster.replicas.status(&service.name).is_none_or(|status| status.role == Role::Leader);
     let mut check = lock(&service.leader_check);
     check.is_running = false;
-    if is_leader && is_confirmed_in_time {
+    if is_leader && matches!(answer, Ok(Ok(_))) {
         check.unconfirmed_since = None;
     }
 }

@@ -81,7 +81,13 @@ impl ClientContext {
         // Some errors for calls over HTTP mention the Idempotency-Key. Calls on a WebSocket have no such key,
         // so replace those texts.
         let http_error = match error.into() {
-            RequestError::Service(CallError::IdReused { sequence }) => return reused_number(sequence),
+            RequestError::Service(CallError::IdReused { sequence }) => {
+                let detail =
+                    format!("the call's number belongs to call {sequence}, which has a different input");
+                return ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
+                    .code(Code::IdempotencyKeyReused)
+                    .help("this client is a copy of another one, as after a fork: connect as a new client");
+            }
             error => to_http_error(&self.service, Route::Call, error),
         };
         if http_error.has_code(Code::CallSkipped) {
@@ -120,15 +126,6 @@ impl ClientContext {
         // Every server must accept `MIN_MESSAGE_BYTES`. Adding it also leaves room for the frame's header.
         self.max_body_bytes + wire::MIN_MESSAGE_BYTES
     }
-}
-
-/// Returns the error for a call that reuses an earlier call's number with a different input. `sequence` is
-/// the earlier call's position in the log.
-fn reused_number(sequence: i64) -> ApiError {
-    let detail = format!("the call's number belongs to call {sequence}, which has a different input");
-    ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail)
-        .code(Code::IdempotencyKeyReused)
-        .help("this client is a copy of another one, as after a fork: connect as a new client")
 }
 
 /// Connect to a service
@@ -290,49 +287,32 @@ fn write_session_state(
 /// Opens the client's connection to the service, and waits briefly if the service is recovering.
 async fn open(client_context: &ClientContext, hello: Hello) -> Result<Box<dyn Calls>> {
     let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    let backend = &client_context.service.backend;
     loop {
         // Listen before the attempt, so that no change is missed.
-        let changed = client_context.service.backend.changed();
-        match try_open(client_context, &hello).await {
-            Attempt::Opened(calls) => return Ok(calls),
-            Attempt::Failed(failure) => return Err(failure),
-            Attempt::Recovering => {}
+        let changed = backend.changed();
+        // `connect` waits until the calls of this client's earlier connection are processed or lost.
+        let waited = tokio::select! {
+            waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
+            // A client with a session has only a limited time to reconnect. It must not spend that time
+            // waiting for a server that may no longer lead.
+            failure = leadership::wait_until_unconfirmed(client_context), if hello.session.is_some() => {
+                return Err(failure);
+            }
+        };
+        let Ok(opened) = waited else {
+            // Report the timeout as a 503, so that the client tries again. The usual code for a timeout,
+            // `outcome_unknown`, would be wrong here: in reply to a hello, it means "the service has
+            // forgotten you", and the client would abandon its unanswered calls.
+            return Err(ApiError::later("the service hasn't finished its earlier calls"));
+        };
+        match opened {
+            Ok(calls) => return Ok(calls),
+            Err(CallError::Recovering) => {}
+            Err(error) => return Err(client_context.failure(error)),
         }
         if !wait_for_change(&client_context.app, changed, deadline).await {
             return Err(client_context.failure(CallError::Recovering));
         }
-    }
-}
-
-/// The result of one attempt to open a client's connection to the service.
-enum Attempt {
-    Opened(Box<dyn Calls>),
-    /// The service is recovering, so a later attempt may succeed.
-    Recovering,
-    Failed(ApiError),
-}
-
-/// Tries once to open the client's connection to the service.
-async fn try_open(client_context: &ClientContext, hello: &Hello) -> Attempt {
-    let backend = &client_context.service.backend;
-    // `connect` waits until the calls of this client's earlier connection are processed or lost.
-    let waited = tokio::select! {
-        waited = tokio::time::timeout(SERVICE_TIMEOUT, backend.connect(hello.clone())) => waited,
-        // A client with a session has only a limited time to reconnect. It must not spend that time waiting
-        // for a server that may no longer lead.
-        failure = leadership::wait_until_unconfirmed(client_context), if hello.session.is_some() => {
-            return Attempt::Failed(failure);
-        }
-    };
-    let Ok(opened) = waited else {
-        // Report the timeout as a 503, so that the client tries again. The usual code for a timeout,
-        // `outcome_unknown`, would be wrong here: in reply to a hello, it means "the service has forgotten
-        // you", and the client would abandon its unanswered calls.
-        return Attempt::Failed(ApiError::later("the service hasn't finished its earlier calls"));
-    };
-    match opened {
-        Ok(calls) => Attempt::Opened(calls),
-        Err(CallError::Recovering) => Attempt::Recovering,
-        Err(error) => Attempt::Failed(client_context.failure(error)),
     }
 }

@@ -25,7 +25,7 @@ impl Ticks {
     /// If a tick is due, returns the time to count as passed since the last tick. That is always one period,
     /// even if the tick is late, so that clients aren't blamed for a slow server.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Option<Duration> {
-        if self.0.poll_tick(context).is_ready() { Some(self.0.period()) } else { None }
+        self.0.poll_tick(context).is_ready().then(|| self.0.period())
     }
 }
 

@@ -120,8 +120,7 @@ impl Socket {
         context: &mut Context<'_>,
     ) -> Poll<Result<Bytes, End>> {
         loop {
-            let received = ready!(self.stream.poll_next_unpin(context));
-            match received {
+            match ready!(self.stream.poll_next_unpin(context)) {
                 Some(Ok(Message::Binary(message))) => {
                     self.stream.get_mut().message_bytes = 0;
                     return Poll::Ready(Ok(message));
@@ -226,7 +225,7 @@ impl Socket {
     /// Returns a counter that rises as the client takes unsent bytes, or `None` if everything is sent. A
     /// counter that stands still shows that the client doesn't read.
     pub(super) fn sending_progress(&self) -> Option<u64> {
-        if self.has_unsent_bytes() { Some(self.flushes) } else { None }
+        self.has_unsent_bytes().then_some(self.flushes)
     }
 
     /// Sends `outgoing` as one message.
@@ -248,10 +247,9 @@ impl Socket {
     fn start_fragment(&mut self) -> Result<(), End> {
         let start = self.sent_bytes;
         let end = self.outgoing.len().min(start + self.max_batch_bytes());
-        let is_first = start == 0;
         let is_last = end == self.outgoing.len();
         self.fragment.extend_from_slice(&self.outgoing[start..end]);
-        let opcode = OpCode::Data(if is_first { Data::Binary } else { Data::Continue });
+        let opcode = OpCode::Data(if start == 0 { Data::Binary } else { Data::Continue });
         let fragment = Fragment::message(self.fragment.split().freeze(), opcode, is_last);
         self.stream.start_send_unpin(Message::Frame(fragment)).map_err(|_| End::Gone)?;
         self.is_flushed = false;
@@ -339,22 +337,6 @@ struct Metered {
     memory: Reservation,
 }
 
-impl Metered {
-    /// Reserves memory for the WebSocket library's receive buffer, which grows as a message arrives. Fails
-    /// with `OutOfMemory` if the budget has no room.
-    #[inline]
-    fn reserve_for_message(&mut self) -> io::Result<()> {
-        // Memory for the first `READ_BYTES` was reserved when the client connected.
-        let uncovered = self.message_bytes.saturating_sub(READ_BYTES);
-        // The buffer grows by doubling, so it can be twice as large as its contents.
-        let needed = (2 * uncovered).next_multiple_of(STEP_BYTES);
-        if needed <= self.memory.bytes() {
-            return Ok(());
-        }
-        if self.memory.try_resize(needed) { Ok(()) } else { Err(ErrorKind::OutOfMemory.into()) }
-    }
-}
-
 impl AsyncRead for Metered {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -366,7 +348,11 @@ impl AsyncRead for Metered {
         let new_bytes = into.filled().len() - before;
         self.message_bytes += new_bytes;
         self.received_bytes += new_bytes as u64;
-        Poll::Ready(self.reserve_for_message())
+        // Memory for the first `READ_BYTES` was reserved when the client connected. The buffer grows by
+        // doubling, so it can be twice as large as its contents.
+        let needed = (2 * self.message_bytes.saturating_sub(READ_BYTES)).next_multiple_of(STEP_BYTES);
+        let has_memory = needed <= self.memory.bytes() || self.memory.try_resize(needed);
+        Poll::Ready(if has_memory { Ok(()) } else { Err(ErrorKind::OutOfMemory.into()) })
     }
 }
 
