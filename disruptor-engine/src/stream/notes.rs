@@ -59,8 +59,7 @@ impl NoteWatch {
     /// `saved`.
     pub fn confirm(&self, count: u64) {
         // Relaxed: the number guards no other data, and `notify` orders it before the waiter's next check.
-        let confirmed_before = self.0.notes.replicated.fetch_max(count, Ordering::Relaxed);
-        if confirmed_before < count {
+        if self.0.notes.replicated.fetch_max(count, Ordering::Relaxed) < count {
             // The leader saves its proposal to remove old events as a note. The proposal takes effect once
             // that note is replicated.
             self.0.decide_retention_if_replicated(count);
@@ -87,8 +86,7 @@ impl Notes {
     /// Whether the first `count` saves are replicated. That is always so for a stream without replicas.
     fn are_replicated(&self, count: u64) -> bool {
         // Relaxed: neither value guards other data.
-        let has_replicas = self.has_replicas.load(Ordering::Relaxed);
-        !has_replicas || self.replicated.load(Ordering::Relaxed) >= count
+        !self.has_replicas.load(Ordering::Relaxed) || self.replicated.load(Ordering::Relaxed) >= count
     }
 
     /// Wakes every thread and task that waits for notes. Called after a save, and when the stream is closed.
@@ -153,12 +151,8 @@ impl StreamCore {
         // Relaxed: the number guards no other data.
         let saved = self.notes.saved.load(Ordering::Relaxed);
         let deadline = Instant::now().checked_add(limit);
-        let result_if_over = || {
-            if self.notes.are_replicated(saved) {
-                return Some(true);
-            }
-            if self.is_closed() { Some(false) } else { None }
-        };
+        let result_if_over =
+            || if self.notes.are_replicated(saved) { Some(true) } else { self.is_closed().then_some(false) };
         wait(&self.notes.changed, deadline, result_if_over).unwrap_or(false)
     }
 }

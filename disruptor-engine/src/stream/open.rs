@@ -156,8 +156,7 @@ fn may_be_truncated(core: &StreamCore, committed: Sequence, next: Sequence) -> b
     // A stream can tie its commits to replication in two ways: by a consumer that replicates the events (a
     // confirmer), or by a write-ahead log. A standby with neither may lose even the events below `committed`.
     let is_unconfirmed_standby = core.is_standby() && !core.has_confirmer() && !core.has_write_ahead_log();
-    let has_uncommitted_events = committed != next;
-    is_unconfirmed_standby || has_uncommitted_events
+    is_unconfirmed_standby || committed != next
 }
 
 /// Reads recent events, to restore the timers that haven't fired, and the ids by which the stream detects

@@ -164,6 +164,7 @@ impl Observer {
     /// An idle source keeps its previous size, and is measured again only every `IDLE_DISK_INTERVAL`.
     fn measure_disk(&self) {
         let now = Instant::now();
+        // The sizes of idle sources are reused until they are `IDLE_DISK_INTERVAL` old.
         let mut previous = lock(&self.disk).clone();
         if previous.began.is_none_or(|began| now - began.last_with_idle >= IDLE_DISK_INTERVAL) {
             previous = DiskUse::default();

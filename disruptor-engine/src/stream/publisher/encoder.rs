@@ -52,8 +52,8 @@ impl<'a> Encoder<'a> {
             }
             // A message with a due time is a timer. Its event grows when the timer fires, and must then still
             // fit into a journal segment. So its size limit may be lower.
-            let is_timer = message.due.is_some();
-            let limit = if is_timer { max_bytes.min(ids.core.max_timer_bytes()) } else { max_bytes };
+            let limit =
+                if message.due.is_some() { max_bytes.min(ids.core.max_timer_bytes()) } else { max_bytes };
             ends.push(append(&message, now, limit, stored)?);
         }
         Ok(())

@@ -41,7 +41,7 @@ impl Publisher {
 
         // Only the events after the duplicates are new. `key` also says at which index of the request
         // `messages` begin, so advance that index past the duplicates.
-        let new_key = key_after(key, duplicates);
+        let new_key = key.after(key.first_index.saturating_add(duplicates as u32));
         let new_digests = &digests[duplicates..];
         if !new_digests.is_empty() {
             ids.make_room(|| core.evictable_ids_end())?;
@@ -93,8 +93,7 @@ impl Publisher {
         }
 
         let last_duplicate = ids.last_duplicate;
-        let has_only_duplicates = last_duplicate.is_some() && ends.is_empty();
-        if has_only_duplicates {
+        if last_duplicate.is_some() && ends.is_empty() {
             // The stream has all events already, so skip the condition. Those very events may have made it
             // false, and a retry must succeed anyway.
             check = None;
@@ -136,11 +135,4 @@ fn send_in_parts(
         receipt = Some(Receipt::new(core, epoch, last, sent_events));
     }
     Ok(receipt.expect("there are events"))
-}
-
-/// Returns the key for the rest of a call, without its first `skipped` events.
-#[inline]
-fn key_after(key: IdempotencyKey<'_>, skipped: usize) -> IdempotencyKey<'_> {
-    let first_remaining = key.first_index.saturating_add(skipped as u32);
-    key.after(first_remaining)
 }

@@ -91,8 +91,7 @@ impl<'a> Appender<'a> {
 #[inline]
 fn schedule_sync(queue: &Queue, mut inner: MutexGuard<'_, Inner>, since: Instant, linger: Duration) {
     // A second batch means that the first is full, or that a large buffer was added.
-    let has_several_batches = inner.waiting.batches.len() > 1;
-    if queue.is_half_full(&inner) || has_several_batches {
+    if queue.is_half_full(&inner) || inner.waiting.batches.len() > 1 {
         // Many events are waiting, so start the sync now, even if a publisher wants to delay it.
         queue.request_sync(inner);
         return;

@@ -50,9 +50,7 @@ pub fn corked<T>(publish: impl FnOnce() -> T) -> (T, Option<Cork>) {
 
     let _scope = Scope;
     IS_CORKED.set(true);
-    let result = publish();
-    let cork = CORK.take();
-    (result, cork)
+    (publish(), CORK.take())
 }
 
 /// Tries to delay the queue's sync until a `Cork` is dropped, which works only inside [`corked`]. If this

@@ -81,6 +81,7 @@ pub(crate) struct Queue {
     this: Weak<Self>,
 }
 
+#[derive(Default)]
 struct Inner {
     waiting: Waiting,
     next: Sequence,
@@ -176,18 +177,7 @@ pub(super) enum Taken {
 
 impl Queue {
     pub(super) fn new(epoch: usize, base: Sequence, capacity: usize) -> Arc<Self> {
-        let inner = Inner {
-            waiting: Waiting::default(),
-            next: base,
-            first_unsynced: base,
-            is_open: true,
-            is_parked: false,
-            taker: None,
-            lingers_until: None,
-            has_cork: false,
-            is_lingering: false,
-            taken_bytes: 0,
-        };
+        let inner = Inner { next: base, first_unsynced: base, is_open: true, ..Inner::default() };
         let capacity = capacity as Sequence;
         let is_urgent = AtomicBool::new(false);
         let inner = Mutex::new(inner);
@@ -323,7 +313,7 @@ impl Queue {
         loop {
             let should_park = self.poll_briefly(wait, &mut polls);
             let mut inner = lock(&self.inner);
-            if self.has_due_events(&inner) {
+            if inner.waiting.has_events() && (self.is_urgent() || has_passed(inner.lingers_until)) {
                 self.swap_waiting(&mut inner, empty);
                 return Taken::Events;
             }
@@ -359,12 +349,6 @@ impl Queue {
     fn is_urgent(&self) -> bool {
         // Relaxed: the flag only tells the journal's thread to take the lock.
         self.is_urgent.load(Ordering::Relaxed)
-    }
-
-    /// Whether events are waiting, and either they are urgent or their linger has ended.
-    #[inline]
-    fn has_due_events(&self, inner: &Inner) -> bool {
-        inner.waiting.has_events() && (self.is_urgent() || has_passed(inner.lingers_until))
     }
 
     /// Swaps the waiting events with `empty`.
@@ -409,8 +393,7 @@ impl Queue {
         // `lingers_until` and `taken_bytes` serve only `Publisher::linger`, which has no effect with a
         // write-ahead log. So they need no update here.
         std::mem::swap(&mut inner.waiting, empty);
-        let taken = empty;
-        inner.waiting.preallocate_like(taken);
+        inner.waiting.preallocate_like(empty);
         Taken::Events
     }
 

@@ -38,9 +38,10 @@ impl Gather {
         advance: impl FnOnce(&mut Self, &mut Context<'_>) -> Poll<T>,
     ) -> Poll<T> {
         // Yielding pays only while the other connections keep starting requests.
+        let started = THREAD_REQUESTS.get();
         if self.delayed_sync.is_some()
             && self.turns < MAX_TURNS
-            && std::mem::replace(&mut self.last_seen_count, THREAD_REQUESTS.get()) != self.last_seen_count
+            && std::mem::replace(&mut self.last_seen_count, started) != started
         {
             self.turns += 1;
             wake_after_others(context);
