@@ -41,34 +41,33 @@ impl<'a> Comparison<'a> {
 
     /// Compares `own`, the checksum of a range of this replica's events, with the other voters' checksums of
     /// that range. `epoch` identifies the leader: it is what `self.epoch()` returned before the events were
-    /// read.
+    /// read. The verdict is `Unknown` if no voter gives a checksum.
     pub(crate) fn compare(&mut self, own: &Scrubbed, epoch: Option<u64>) -> Verdict {
         // Without a replica or without events, there is nothing that could differ.
-        let Some(id) = self.cluster.replicas.id(self.pipeline) else { return Verdict::Same };
-        if own.events.is_empty() {
+        let Some(id) = self.cluster.replicas.id(self.pipeline).filter(|_| !own.events.is_empty()) else {
             return Verdict::Same;
-        }
+        };
         // Replicas that follow different leaders may have different events without being damaged. So compare
         // only if the leader is known, and hasn't changed since the events were read.
-        let Some(epoch) = epoch else { return Verdict::Unknown };
-        if self.epoch() != Some(epoch) {
-            return Verdict::Unknown;
-        }
+        let Some(epoch) = epoch.filter(|_| self.epoch() == epoch) else { return Verdict::Unknown };
         let request = Events { pipeline: self.pipeline, id, epoch, events: own.events.clone() };
-        self.ask_voters(&request, own.checksum)
-    }
 
-    /// Asks the other voters for their checksums, and compares them with this replica's. The verdict is
-    /// `Unknown` if no voter gives one.
-    fn ask_voters(&mut self, request: &Events<'_>, own_checksum: u32) -> Verdict {
         let mut equal = vec![self.cluster.node().to_owned()];
         let mut different = Vec::new();
         let mut voters = self.cluster.replicas.other_voters(self.pipeline);
         // Begin after this server's name, so that no two voters ask the same one first.
         voters.sort_by_key(|voter| (voter.as_str() < self.cluster.node(), voter.clone()));
         for voter in voters {
-            let Some(checksum) = self.ask(&voter, request) else { continue };
-            if checksum != own_checksum {
+            if self.silent.contains(&voter) {
+                continue;
+            }
+            let response =
+                Request::Checksum(request.clone()).ask::<Option<u32>>(&self.cluster.raft, &voter, TIMEOUT);
+            if response.is_err() {
+                self.silent.insert(voter.clone());
+            }
+            let Ok(Some(checksum)) = response else { continue };
+            if checksum != own.checksum {
                 different.push(voter);
             } else if different.is_empty() {
                 // The first voter that responds agrees, which is enough.
@@ -88,15 +87,6 @@ impl<'a> Comparison<'a> {
             equal.join(" and "),
             different.join(" and ")
         ))
-    }
-
-    /// A server that has failed to respond isn't asked again in this pass.
-    fn ask(&mut self, node: &str, events: &Events<'_>) -> Option<u32> {
-        if self.silent.contains(node) {
-            return None;
-        }
-        let response = Request::Checksum(events.clone()).ask(&self.cluster.raft, node, TIMEOUT);
-        response.inspect_err(|_| _ = self.silent.insert(node.to_owned())).ok()?
     }
 }
 

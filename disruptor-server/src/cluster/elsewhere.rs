@@ -80,14 +80,6 @@ impl Elsewhere {
         reports
     }
 
-    /// A cluster without placement and remote standbys sends nothing for this.
-    pub(super) fn survey_if_needed(&self) {
-        let list = self.list();
-        if !list.remote_standbys().is_empty() || list.iter().any(|(_, it)| !it.servers.is_empty()) {
-            self.survey();
-        }
-    }
-
     /// Returns the report of a pipeline's leader, or else that of another replica, with the server's name.
     pub(crate) fn report(&self, name: &str) -> Option<(String, Report)> {
         let reports = self.reports();

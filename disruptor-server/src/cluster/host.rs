@@ -78,8 +78,8 @@ impl Host for Program {
     fn follow(&mut self, stream: Stream) {
         // If this replica is elected, `confirm_definition` ends the suspension.
         Mirror::new(&stream).suspend_expiry(true);
-        let error = self.pipelines.host(&self.definition, self.id, stream).err();
-        self.open_error = error.map(|error| one_line(&error));
+        self.open_error =
+            self.pipelines.host(&self.definition, self.id, stream).err().map(|error| one_line(&error));
     }
 
     /// Called when the replica has fetched the stream's notes and its consumers' saved states.

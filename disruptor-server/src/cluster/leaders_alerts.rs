@@ -22,7 +22,21 @@ impl Cluster {
     pub(crate) fn add_leaders_alerts(&self, alerts: &mut Vec<Alert>, overrides: &AlertOverrides) {
         let own_alerts = alerts.clone();
         let thresholds = serde_json::to_string(overrides).expect("it has only numbers");
-        for (leader, pipelines) in self.pipelines_by_other_leader() {
+        // The pipelines that each other server reports on, with its role in them.
+        let mut led = BTreeMap::<_, BTreeMap<_, _>>::new();
+        for (name, status) in self.all_statuses() {
+            // Only a replica can say why a pipeline has no leader.
+            let role = if status.leader.is_some() { "leader" } else { "standby" };
+            let holder = || self.elsewhere.holder(&name).filter(|_| self.elsewhere.has(&name));
+            let Some(leader) = status.leader.or_else(holder).filter(|it| it != self.node()) else { continue };
+            let pipelines = led.entry(leader).or_default();
+            // The leader of a service also runs the stages of its outputs pipeline.
+            if self.has_service(&name) {
+                pipelines.insert(outputs_name(&name), role);
+            }
+            pipelines.insert(name, role);
+        }
+        for (leader, pipelines) in led {
             match Request::Alerts(&thresholds).ask::<String>(&self.raft, &leader, TIMEOUT) {
                 Ok(json) => {
                     for mut alert in serde_json::from_str::<Vec<Alert>>(&json).unwrap_or_default() {
@@ -48,38 +62,15 @@ impl Cluster {
             }
         }
     }
-
-    /// Returns the pipelines that each other server reports on, with its role in them. The leader of
-    /// a service also runs the stages of its outputs pipeline, so that pipeline is included.
-    fn pipelines_by_other_leader(&self) -> BTreeMap<String, BTreeMap<String, &'static str>> {
-        let mut led = BTreeMap::<_, BTreeMap<_, _>>::new();
-        for (name, status) in self.all_statuses() {
-            // Only a replica can say why a pipeline has no leader.
-            let role = if status.leader.is_some() { "leader" } else { "standby" };
-            let holder = || self.elsewhere.holder(&name).filter(|_| self.elsewhere.has(&name));
-            let Some(leader) = status.leader.or_else(holder).filter(|it| it != self.node()) else { continue };
-            let pipelines = led.entry(leader).or_default();
-            if self.has_service(&name) {
-                pipelines.insert(outputs_name(&name), role);
-            }
-            pipelines.insert(name, role);
-        }
-        led
-    }
 }
 
 /// Whether this server's `own` alert makes the one that a leader has `reported` redundant.
 fn covers(own: &Alert, reported: &Alert) -> bool {
-    if own.kind != reported.kind || own.pipeline != reported.pipeline || own.stage != reported.stage {
-        return false;
-    }
-    // The most severe level sorts first.
-    let is_as_severe = own.level <= reported.level;
-    match reported.kind {
-        // These describe one replica, and only their texts tell their causes apart.
-        AlertKind::Replication | AlertKind::Damaged => is_as_severe && own.text == reported.text,
-        _ => is_as_severe,
-    }
+    own.kind == reported.kind && own.pipeline == reported.pipeline && own.stage == reported.stage
+// The most severe level sorts first.
+&& own.level <= reported.level
+// These describe one replica, and only their texts tell their causes apart.
+&& (!matches!(reported.kind, AlertKind::Replication | AlertKind::Damaged) || own.text == reported.text)
 }
 
 #[cfg(test)]

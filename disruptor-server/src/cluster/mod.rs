@@ -112,7 +112,7 @@ impl Cluster {
         let report = |name: String| {
             // A replica that is leaving its group has no status, but may still vote.
             let status = self.replicas.status(&name).unwrap_or_default();
-            let voters = self.replicas.details(&name).map(|it| it.voters).unwrap_or_default();
+            let voters = self.replicas.details(&name).map_or_default(|it| it.voters);
             let is_movable = self.leaders.may_balance() && !self.replicas.is_promoted(&name);
             let lag_time = self.replicas.lag_time(&name);
             (name, Report { status, voters, lag_time, is_movable })
@@ -182,6 +182,10 @@ fn one_line(problems: &[Problem]) -> String {
         None => problem.text.clone(),
     };
     problems.iter().map(text).collect::<Vec<_>>().join("; ")
+}
+
+fn later(text: impl Into<String>) -> Refusal {
+    Refusal::Later(Problem::new(text))
 }
 
 impl Refusal {

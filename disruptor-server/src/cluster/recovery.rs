@@ -9,7 +9,7 @@ use disruptor_cluster::{Recovered, RecoveryPlan};
 use serde::de::DeserializeOwned;
 
 use super::requests::Request;
-use super::{Cluster, INTERVAL};
+use super::{Cluster, INTERVAL, later};
 use crate::pipelines::{Refusal, Result};
 use crate::util::log;
 
@@ -92,8 +92,7 @@ impl Cluster {
 
     fn ask_survivor<R: DeserializeOwned>(&self, server: &str, request: &Request<'_>) -> Result<R> {
         let response = request.ask::<Result<R, String>>(&self.raft, server, PEER_TIMEOUT);
-        let response = response.map_err(|reason| format!("`{server}` {reason}")).flatten();
-        response.map_err(|reason| Refusal::Later(Problem::new(reason)))
+        response.map_err(|reason| format!("`{server}` {reason}")).flatten().map_err(later)
     }
 
     fn check_all_have_survivors(&self, lost: &[String]) -> Result {

@@ -16,7 +16,7 @@ use disruptor_engine::replica::fence_off;
 
 use super::host::{Fitness, Program};
 use super::record::{Record, definition_of, is_local};
-use super::{INTERVAL, POLL_INTERVAL, Raft, one_line};
+use super::{INTERVAL, POLL_INTERVAL, Raft, later, one_line};
 use crate::pipeline::Pipeline;
 use crate::pipelines::{Hosted, Pipelines, Refusal, Result};
 use crate::util::{lock, log};
@@ -33,7 +33,7 @@ type Stop = fn(Replication, Duration) -> bool;
 pub(crate) struct Replicas {
     raft: Arc<Raft>,
     pipelines: Arc<Pipelines>,
-    fitness: Arc<Fitness>,
+    pub(crate) fitness: Arc<Fitness>,
     /// Every publish request takes this lock, so never block while holding it.
     table: Mutex<BTreeMap<String, Replica>>,
     /// Once it is set, no replication starts.
@@ -69,10 +69,6 @@ impl Replicas {
             table: Mutex::default(),
             ending: Mutex::default(),
         }
-    }
-
-    pub(crate) fn fitness(&self) -> &Fitness {
-        &self.fitness
     }
 
     /// Whether this server has a replica of the pipeline, even one that doesn't run now.
@@ -158,10 +154,7 @@ impl Replicas {
     /// Returns how long ago this replica was last known to have all that its leader had.
     pub(crate) fn lag_time(&self, name: &str) -> Duration {
         let is_current = self.status(name).is_some_and(|it| it.leader.is_some() && it.lag == 0);
-        lock(&self.table)
-            .get(name)
-            .filter(|_| !is_current)
-            .map_or(Duration::ZERO, |it| it.lag_mark.1.elapsed())
+        lock(&self.table).get(name).filter(|_| !is_current).map_or_default(|it| it.lag_mark.1.elapsed())
     }
 
     pub(super) fn is_promoted(&self, name: &str) -> bool {
@@ -441,7 +434,7 @@ fn end(
     }
     while user.strong_count() > 0 {
         if Instant::now() >= deadline {
-            return Err(Refusal::Later(Problem::new(format!("the pipeline `{name}` is still closing"))));
+            return Err(later(format!("the pipeline `{name}` is still closing")));
         }
         thread::sleep(POLL_INTERVAL);
     }

@@ -97,11 +97,15 @@ impl Cluster {
         })?;
         self.repeat("cluster-reports", |cluster| {
             cluster.replicas.note_lags();
-            cluster.elsewhere.survey_if_needed();
+            // A cluster without placement and remote standbys sends nothing for this.
+            let list = cluster.elsewhere.list();
+            if !list.remote_standbys().is_empty() || list.iter().any(|(_, it)| !it.servers.is_empty()) {
+                cluster.elsewhere.survey();
+            }
             thread::sleep(cluster.replicas.idle_pause() / 2);
         })?;
         self.repeat("cluster-clocks", |cluster| {
-            cluster.replicas.fitness().clocks.read();
+            cluster.replicas.fitness.clocks.read();
             thread::sleep(INTERVAL);
         })?;
         for host in self.pipelines.services().all() {

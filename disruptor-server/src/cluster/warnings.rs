@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use disruptor_api::Consistency;
 use disruptor_cluster::membership::State;
-use disruptor_cluster::{Listing, replication};
+use disruptor_cluster::replication;
 
 use super::Cluster;
 use super::record::definition_of;
@@ -58,12 +58,11 @@ impl Cluster {
     fn placement_warnings(&self) -> Vec<String> {
         let list = self.elsewhere.list();
         let mut all = Vec::from_iter(self.misplacement().map(str::to_owned));
-        let is_async = |it: &Listing| {
-            definition_of(&it.definition).is_ok_and(|it| it.consistency == Some(Consistency::Async))
+        let is_async = |text: &str| {
+            text.contains("async")
+                && definition_of(text).is_ok_and(|it| it.consistency == Some(Consistency::Async))
         };
-        if list.remote_standbys().is_empty()
-            && list.iter().any(|(_, it)| it.definition.contains("async") && is_async(it))
-        {
+        if list.remote_standbys().is_empty() && list.iter().any(|(_, it)| is_async(&it.definition)) {
             all.push(
                 "a pipeline has `consistency: async`, but the cluster has no remote standby; start a server with \
                  `--second-site`, or choose `quorum`".to_owned(),
@@ -104,7 +103,7 @@ impl Cluster {
                  cluster remove {voter}`"
             ));
         }
-        all.extend(self.replicas.fitness().clocks.warning());
+        all.extend(self.replicas.fitness.clocks.warning());
         all
     }
 

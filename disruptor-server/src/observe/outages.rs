@@ -200,7 +200,7 @@ impl Detector {
 /// `outages` already, a journal's problem replaces that entry, but a service's problem leaves it as it is.
 fn add_outages_of_open_pipelines(outages: &mut Outages, pipelines: &Pipelines, cluster: Option<&Cluster>) {
     // A cluster watches the server's disk. A problem with it affects every pipeline, replicated or not.
-    let disk_problem = cluster.and_then(|it| it.replicas.fitness().disk_problem());
+    let disk_problem = cluster.and_then(|it| it.replicas.fitness.disk_problem());
     for hosted in pipelines.list() {
         let journal_problem = disk_problem.clone().or_else(|| hosted.pipeline.stream().unavailable());
         if let Some(reason) = journal_problem {

@@ -60,7 +60,7 @@ fn is_catching_up(cluster: &Cluster, name: &str) -> bool {
 fn why_out_of_cluster(cluster: &Cluster) -> Option<&'static str> {
     if cluster.replicas.is_leaving() {
         Some("this server is leaving the cluster, or has left it")
-    } else if cluster.replicas.fitness().disk_problem().is_some() {
+    } else if cluster.replicas.fitness.disk_problem().is_some() {
         Some("this server's disk doesn't respond")
     } else if !cluster.raft.reaches_majority() {
         Some("this server doesn't reach a majority of the cluster")

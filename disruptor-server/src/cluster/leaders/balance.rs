@@ -44,27 +44,14 @@ pub(super) struct Balancing {
     has_caught_up: bool,
     last_request: Option<LeadRequest>,
     /// When this server last offered to hand over.
-    offered_at: Option<Instant>,
+    pub(super) offered_at: Option<Instant>,
 }
 
 impl Balancing {
-    pub(super) fn note_offer(&mut self, role: Role, now: Instant) {
-        self.offered_at = (role == Role::Leader).then_some(now);
-    }
-
-    pub(super) fn was_offered_within(&self, time: Duration) -> bool {
-        self.offered_at.is_some_and(|at| at.elapsed() < time)
-    }
-
     pub(super) fn note_status(&mut self, status: &Status, now: Instant) {
-        // On a busy pipeline, a standby always lags a little. So the standby counts as caught up once it has
-        // reached the position that the leader had at the previous call.
-        let own_position = status.next;
-        self.has_caught_up = own_position >= self.last_leader_position;
-        self.last_leader_position = own_position.saturating_add_unsigned(status.lag);
-
-        let is_healthy = status.problem.is_none() && status.leader.is_some();
-        if !is_healthy {
+        self.has_caught_up = status.next >= self.last_leader_position;
+        self.last_leader_position = status.next.saturating_add_unsigned(status.lag);
+        if status.problem.is_some() || status.leader.is_none() {
             self.healthy_period = None;
         } else if self.healthy_period.is_none_or(|period| period.epoch != status.epoch) {
             // The pipeline has just become healthy, or a new leadership has begun.

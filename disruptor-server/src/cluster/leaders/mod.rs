@@ -77,7 +77,10 @@ impl Leaders {
             // the same lock, the balancer can't end a promotion that succeeds.
             let (is_offered, mut status) = self.track(name, |it| {
                 self.replicas.set_promoted(name, true);
-                (it.was_offered_within(ROUND_INTERVAL), self.replicas.status(name).unwrap_or_default())
+                (
+                    it.offered_at.is_some_and(|at| at.elapsed() < ROUND_INTERVAL),
+                    self.replicas.status(name).unwrap_or_default(),
+                )
             });
             if status.role == Role::Leader && !is_offered || start.elapsed() >= limit {
                 let service = self.pipelines.services().get(name).cloned();
@@ -170,7 +173,7 @@ impl Leaders {
 
         let own = self.raft.name();
         let counts = count_leaders(statuses.values().filter_map(|status| status.leader.as_deref()));
-        let own_count = counts.get(own).copied().unwrap_or(0);
+        let own_count = counts.get(own).unwrap_or(&0);
         let could_take = |(name, status): (&String, &Status)| {
             self.replicas.has(name) && status.leader.as_deref().is_some_and(|it| counts[it] > own_count + 1)
         };
@@ -215,7 +218,7 @@ impl Leaders {
                 && self.replicas.with(name, Replication::role) == Some(role)
                 && let Some(epoch) = it.movable_epoch(role, now)
             {
-                it.note_offer(role, now);
+                it.offered_at = (role == Role::Leader).then_some(now);
                 movable.insert(name.clone(), epoch);
             }
         }

@@ -27,7 +27,7 @@ impl ListClient {
             return Ok(());
         }
         self.replicas.confirm_lead(name)?;
-        let clocks = &self.replicas.fitness().clocks;
+        let clocks = &self.replicas.fitness.clocks;
         clocks.read_missing();
         if let Some(problem) = clocks.problem() {
             return Err(later(format!("this server may not lead: {problem}")));

@@ -11,7 +11,7 @@ use disruptor_cluster::{List, Listing};
 use serde::{Deserialize, Serialize};
 
 use super::{DELETION, ListClient, READ, later};
-use crate::cluster::placement::{servers_after_change, servers_of_new};
+use crate::cluster::placement::servers_of_new;
 use crate::cluster::record::{Record, definition_of, is_local, remove_replication_files};
 use crate::cluster::replicas::HANDOVER_TIMEOUT;
 use crate::cluster::requests::Request;
@@ -120,7 +120,8 @@ impl Replicated for ListClient {
                 let changed = Listing {
                     definition: text.clone(),
                     version: listed.version + 1,
-                    servers: servers_after_change(listed, definition.replicas),
+                    // Only a command moves replicas.
+                    servers: definition.replicas.map_or_default(|_| listed.servers.clone()),
                     ..*listed
                 };
                 if listed.definition == text || self.raft.put_listing(name, &changed, &list)? {
@@ -202,27 +203,19 @@ impl ListClient {
     /// Returns the text that the list stores: JSON, with the secrets unmasked.
     fn validate(&self, definition: &Definition) -> Result<String> {
         Pipeline::validate(definition, &self.pipelines.kinds())?;
-        self.check_cycles(definition)?;
-        crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
-    }
-
-    /// A cycle of routes can lead through pipelines that this server doesn't have.
-    fn check_cycles(&self, definition: &Definition) -> Result {
-        if targets(definition).is_empty() || self.elsewhere.names().is_empty() {
-            return Ok(());
-        }
-        let list = self.elsewhere.list();
-        let others = list.iter().filter(|(name, _)| **name != definition.name);
-        let mut all = vec![definition.clone()];
-        all.extend(others.filter_map(|(_, listing)| definition_of(&listing.definition).ok()));
-        match check_together(&all).into_iter().find(|(index, _)| *index == 0) {
-            // The problem's own text names pipelines that the caller's token may not cover.
-            Some((_, problem)) => {
-                Err(vec![build!(Problem { text: "the pipelines would form a cycle".to_owned(), ..problem })]
-                    .into())
+        // A cycle of routes can lead through pipelines that this server doesn't have.
+        if !targets(definition).is_empty() && !self.elsewhere.names().is_empty() {
+            let list = self.elsewhere.list();
+            let others = list.iter().filter(|(name, _)| **name != definition.name);
+            let mut all = vec![definition.clone()];
+            all.extend(others.filter_map(|(_, listing)| definition_of(&listing.definition).ok()));
+            if let Some((_, problem)) = check_together(&all).into_iter().find(|(index, _)| *index == 0) {
+                // The problem's own text names pipelines that the caller's token may not cover.
+                let text = "the pipelines would form a cycle".to_owned();
+                return Err(vec![build!(Problem { text, ..problem })].into());
             }
-            None => Ok(()),
         }
+        crate::stages::to_stored(definition).map_err(|error| vec![Problem::new(error.to_string())].into())
     }
 
     /// Returns another server that should get the request to create this pipeline, because it has a replica,
@@ -241,7 +234,7 @@ impl ListClient {
     /// Deletes a pipeline of which no server with a replica is left.
     pub(crate) fn delete_orphan(&self, name: &str) -> Result<bool> {
         let list = self.raft.list("delete the pipeline")?;
-        let voters = self.raft.list_details().map(|it| it.voters).unwrap_or_default();
+        let voters = self.raft.list_details().map_or_default(|it| it.voters);
         let is_orphan = |it: &&Listing| !voters.is_empty() && !voters.iter().any(|server| it.is_on(server));
         let Some(listing) = list.get(name).filter(is_orphan) else { return Ok(false) };
         self.raft.delete_listing(name, listing.id)?;

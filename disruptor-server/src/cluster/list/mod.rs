@@ -15,13 +15,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use disruptor_api::{Definition, Problem};
+use disruptor_api::Definition;
 use disruptor_cluster::{Error, List, Listing};
 use disruptor_engine::replica::Mirror;
 use disruptor_engine::{Sequence, files};
 
 use super::record::{DELETED, definition_of};
-use super::{Elsewhere, INTERVAL, POLL_INTERVAL, Raft, Replicas};
+use super::{Elsewhere, INTERVAL, POLL_INTERVAL, Raft, Replicas, later};
 use crate::pipelines::{Pipelines, Refusal, Result, is_unfinished_restore};
 use crate::util::{ignore_not_found, lock, log};
 use step::Step;
@@ -62,10 +62,6 @@ impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
         later(error.to_string())
     }
-}
-
-fn later(text: impl Into<String>) -> Refusal {
-    Refusal::Later(Problem::new(text))
 }
 
 impl ListClient {
@@ -169,8 +165,8 @@ impl ListClient {
         let mut result = Ok(());
         let mut failed = BTreeSet::new();
         for name in self.all_names(&list) {
-            let is_listed = list.get(&name).is_some();
-            if self.has_namesake(&name, is_listed) {
+            let listed = list.get(&name);
+            if self.has_namesake(&name, listed.is_some()) {
                 continue;
             }
             if self.is_behind(&name, &list)
@@ -180,7 +176,7 @@ impl ListClient {
                     failed.insert(name);
                     result = result.and(Err(refusal));
                 }
-            } else if let Some(listing) = list.get(&name) {
+            } else if let Some(listing) = listed {
                 if self.replicas.leads(&name) {
                     // Stages and inputs ask for this at once, but a pipeline without them needs it for its
                     // retention.

@@ -1,6 +1,7 @@
 //! Gives up a replica, or its vote, that the list has taken from this server.
 
 use disruptor_cluster::Listing;
+use disruptor_cluster::replication::Details;
 
 use super::ListClient;
 use super::edits::{HOLDING_TIMEOUT, Holding};
@@ -23,8 +24,7 @@ impl ListClient {
         if listing.servers.is_empty() && !self.raft.is_remote_standby() {
             return Ok(());
         }
-        let Some(voters) = self.replicas.details(name).filter(|it| it.is_available).map(|it| it.voters)
-        else {
+        let Some(Details { voters, is_available: true, .. }) = self.replicas.details(name) else {
             return Ok(());
         };
         let own = self.raft.name().to_owned();

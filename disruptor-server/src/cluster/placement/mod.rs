@@ -17,7 +17,7 @@ use serde::Deserialize;
 use super::elsewhere::{NO_SERVER, Reports};
 use super::leaders::{Leadership, Movable, plan as plan_leaders};
 use super::requests::Request;
-use super::{Cluster, INTERVAL, Raft};
+use super::{Cluster, INTERVAL, Raft, later};
 use crate::pipelines::{Refusal, Result};
 use crate::util::log;
 use plan::{Placed, Servers};
@@ -28,19 +28,17 @@ const STEP_TIME: Duration = Duration::from_secs(2);
 /// How long a server has to take a leadership.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-fn replicas_of(listing: &Listing) -> Option<usize> {
+/// Returns the pipelines that have `replicas`. One that names no servers is on all `voters`.
+fn placed(list: &List, voters: &Servers) -> BTreeMap<String, Placed> {
     #[derive(Deserialize)]
     struct Definition {
         replicas: Option<usize>,
     }
-    serde_json::from_str::<Definition>(&listing.definition).ok()?.replicas
-}
 
-/// Returns the pipelines that have `replicas`. One that names no servers is on all `voters`.
-fn placed(list: &List, voters: &Servers) -> BTreeMap<String, Placed> {
     let of = |listing: &Listing| {
+        let replicas = serde_json::from_str::<Definition>(&listing.definition).ok()?.replicas?;
         let servers = if listing.servers.is_empty() { voters } else { &listing.servers };
-        Some(Placed { replicas: replicas_of(listing)?, servers: servers.clone() })
+        Some(Placed { replicas, servers: servers.clone() })
     };
     list.iter().filter_map(|(name, listing)| Some((name.clone(), of(listing)?))).collect()
 }
@@ -65,11 +63,6 @@ pub(super) fn servers_of_new(
     };
     let servers = holder.map(str::to_owned).filter(|it| eligible.contains(it)).into_iter().collect();
     plan::place(Placed { replicas, servers }, &eligible, &placed(list, &voters))
-}
-
-/// Returns the servers of a pipeline after a change of its definition. Only a command moves replicas.
-pub(super) fn servers_after_change(listed: &Listing, replicas: Option<u32>) -> Servers {
-    if replicas.is_some() { listed.servers.clone() } else { Servers::new() }
 }
 
 /// What remains to be done, in order.
@@ -193,9 +186,9 @@ impl Cluster {
             } else {
                 Request::Lead(name, LEAD_TIMEOUT).ask(&self.raft, to, 2 * LEAD_TIMEOUT).flatten()
             };
-            let refuse =
-                |reason| Refusal::Later(Problem::new(format!("`{to}` can't take over `{name}`: {reason}")));
-            return led.map(|()| true).map_err(refuse);
+            return led
+                .map(|()| true)
+                .map_err(|reason| later(format!("`{to}` can't take over `{name}`: {reason}")));
         };
         let servers = if !now.is_superset(goal) {
             now | goal
@@ -227,8 +220,7 @@ impl Cluster {
                 "some pipelines aren't on as many servers as their `replicas` say; run `disruptor cluster rebalance`",
             );
         }
-        let lacks_servers = all.values().any(|it| it.replicas > voters.len());
-        lacks_servers.then_some(
+        all.values().any(|it| it.replicas > voters.len()).then_some(
             "some pipelines have more `replicas` than the cluster has voters; add servers, or lower it",
         )
     }

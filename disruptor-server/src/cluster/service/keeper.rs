@@ -18,14 +18,14 @@ use std::sync::{Arc, Weak};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use disruptor_api::Retention;
+use disruptor_api::{Definition, Retention};
 use disruptor_engine::replica::{Batch, Mirror, Replica};
 use disruptor_engine::{Sequence, Stream};
 use disruptor_service::{FailureKind, Phase, first_output, first_output_for};
 
 use super::Result;
 use super::marks::Marks;
-use super::presence::Presence;
+use super::presence;
 use super::repair::{Repair, Repairer};
 use super::stage_progress::{StageProgress, export_groups};
 use crate::cluster::requests::Request;
@@ -47,7 +47,7 @@ pub(in crate::cluster) struct Keeper {
     host: Arc<ServiceHost>,
     known: Known,
     repairer: Repairer,
-    presence: Presence,
+    removed_outputs: Option<Definition>,
     repair_search: Every,
     last_error: Option<String>,
 }
@@ -100,8 +100,8 @@ struct Turn<'a> {
 impl Keeper {
     pub(in crate::cluster) fn new(host: Arc<ServiceHost>) -> Self {
         Self {
-            repairer: Repairer::new(Arc::clone(&host)),
-            presence: Presence::default(),
+            repairer: Repairer { host: Arc::clone(&host), closed: None },
+            removed_outputs: None,
             host,
             known: Known::default(),
             repair_search: Every::default(),
@@ -118,7 +118,7 @@ impl Keeper {
         self.host.replica.set_outputs_problem(error.clone().or_else(|| self.problem()));
         self.last_error = error;
         // Reopening reads files under the change lock, so don't try it in every turn.
-        thread::sleep(if self.repairer.has_closed_outputs() { RECHECK_INTERVAL } else { TURN_INTERVAL });
+        thread::sleep(if self.repairer.closed.is_some() { RECHECK_INTERVAL } else { TURN_INTERVAL });
     }
 
     /// Returns why this server shouldn't lead with its outputs.
@@ -149,7 +149,7 @@ impl Keeper {
 
     fn check(&mut self, cluster: &Cluster) -> Result {
         let reopened = self.repairer.reopen(cluster);
-        if !self.presence.follow(cluster, &self.host)? {
+        if !presence::follow(&mut self.removed_outputs, cluster, &self.host)? {
             return Ok(());
         }
         let name = outputs_name(&self.host.name);
@@ -164,10 +164,8 @@ impl Keeper {
         };
         reopened?;
         // A repair can take seconds, and must not keep the log open meanwhile.
-        match self.check_open(cluster, &outputs)? {
-            Some(repair) => self.repairer.repair(cluster, Some(outputs), repair),
-            None => Ok(()),
-        }
+        self.check_open(cluster, &outputs)?
+            .map_or(Ok(()), |repair| self.repairer.repair(cluster, Some(outputs), repair))
     }
 
     fn find_repair(&mut self, cluster: &Cluster, file: PathBuf) -> Option<Repair> {
@@ -179,7 +177,7 @@ impl Keeper {
     fn check_open(&mut self, cluster: &Cluster, hosted: &Arc<Hosted>) -> Result<Option<Repair>> {
         let LogAccess { state, leads } = self.host.log_access();
         let pipeline = &hosted.pipeline;
-        let outputs = hosted.pipeline.stream();
+        let outputs = pipeline.stream();
         if !leads {
             self.run_stages(pipeline, false);
         }
@@ -188,9 +186,12 @@ impl Keeper {
         let open = [&log, hosted].map(Arc::downgrade);
         if open.each_ref().map(Weak::as_ptr) != self.known.open.each_ref().map(Weak::as_ptr) {
             self.host.replica.set_outputs(OutputsState::Unchecked);
-            let has_diverged = marks.has_diverged();
-            let end_at_start = outputs.committed();
-            self.known = Known { open, has_diverged, end_at_start, ..Known::default() };
+            self.known = Known {
+                open,
+                has_diverged: marks.has_diverged(),
+                end_at_start: outputs.committed(),
+                ..Known::default()
+            };
         }
         if state == LogState::Restoring {
             return Ok(None);

@@ -34,7 +34,7 @@ pub(crate) struct Outputs {
     pipelines: Arc<Pipelines>,
     replicas: Arc<Replicas>,
     /// What was repaired in each pipeline of outputs, until the observer takes it.
-    repairs: Mutex<BTreeMap<String, Vec<String>>>,
+    pub(super) repairs: Mutex<BTreeMap<String, Vec<String>>>,
 }
 
 impl Outputs {
@@ -54,10 +54,6 @@ impl Outputs {
     pub(super) fn marks(&self, service: &str) -> Marks {
         let [log, outputs] = [service, &outputs_name(service)].map(|it| self.pipelines.stream_directory(it));
         Marks { log, outputs }
-    }
-
-    pub(super) fn add_repair(&self, pipeline: String, repair: String) {
-        lock(&self.repairs).entry(pipeline).or_default().push(repair);
     }
 
     pub(crate) fn take_repairs(&self, pipeline: &str) -> Vec<String> {

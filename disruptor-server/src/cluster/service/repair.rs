@@ -17,7 +17,7 @@ use crate::cluster::{Cluster, POLL_INTERVAL, one_line};
 use crate::pipeline::read_definition;
 use crate::pipelines::Hosted;
 use crate::services::{LogState, OutputsState, ServiceHost, outputs_name};
-use crate::util::log;
+use crate::util::{lock, log};
 
 /// How long stages and readers have to release the outputs.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -32,16 +32,12 @@ pub(super) enum Repair {
 }
 
 pub(super) struct Repairer {
-    host: Arc<ServiceHost>,
+    pub(super) host: Arc<ServiceHost>,
     /// The definition of the outputs while they are closed.
-    closed: Option<Definition>,
+    pub(super) closed: Option<Definition>,
 }
 
 impl Repairer {
-    pub(super) fn new(host: Arc<ServiceHost>) -> Self {
-        Self { host, closed: None }
-    }
-
     fn find_gap(&self, cluster: &Cluster, near: &Path) -> Option<(Salvage, Gap)> {
         let salvage = Salvage::open(&cluster.outputs.marks(&self.host.name).outputs.join("journal")).ok()?;
         let gap = salvage.find_gap(near).ok()??;
@@ -113,7 +109,7 @@ impl Repairer {
         drop(one_at_a_time);
         let reopened = self.reopen(cluster);
         if let Some(report) = report {
-            cluster.outputs.add_repair(name, report);
+            lock(&cluster.outputs.repairs).entry(name).or_default().push(report);
         }
         reopened
     }
@@ -136,10 +132,6 @@ impl Repairer {
         Ok(format!(
             "its journal was damaged, so it has got {count} outputs again; it keeps the old file as *.cut"
         ))
-    }
-
-    pub(super) fn has_closed_outputs(&self) -> bool {
-        self.closed.is_some()
     }
 
     /// Opens the outputs again, if a repair has closed them.
