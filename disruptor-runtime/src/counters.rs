@@ -88,7 +88,7 @@ impl Counters {
 
     pub(crate) fn read(&self) -> StageCounters {
         let read = |word: &Tally| word.load(Ordering::Relaxed);
-        let batch_sizes = BatchSizes(std::array::from_fn(|class| read(&self.sizes[class])));
+        let batch_sizes = BatchSizes(self.sizes.each_ref().map(read));
         StageCounters {
             events: read(&self.events),
             batches: batch_sizes.total(),

@@ -47,14 +47,8 @@ impl Closed {
     pub(crate) fn rank(&self) -> u8 {
         match &*self.0 {
             Why::Failed(_) => 2,
-            Why::PollerDropped(_)
-            | Why::Elsewhere(_)
-            | Why::Released(_)
-            | Why::EndedEarlier(_)
-            | Why::NoSequence
-            | Why::HandleDropped
-            | Why::Halted => 1,
             Why::Drained => 0,
+            _ => 1,
         }
     }
 

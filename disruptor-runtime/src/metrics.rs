@@ -38,8 +38,7 @@ impl Metrics {
     /// The collector keeps the pipeline's ring in memory until the pipeline is replaced or
     /// [forgotten](Self::forget).
     pub fn watch(&self, monitor: Monitor) {
-        let name = monitor.name();
-        self.watch_as(name, monitor);
+        self.watch_as(monitor.name(), monitor);
     }
 
     /// Adds a pipeline under another name. Use this for pipelines without a name, or for several runs of the
@@ -67,13 +66,6 @@ impl Metrics {
         let forgotten = at.map(|at| watched.remove(at));
         drop(watched);
         forgotten.is_some()
-    }
-
-    /// Returns the current state of each pipeline, together with the name under which it was added.
-    fn snapshots(&self) -> Vec<Snapshot> {
-        let watched = lock(&self.watched).clone();
-        let snapshot = |(name, monitor): (String, Monitor)| Snapshot { pipeline: name, ..monitor.snapshot() };
-        watched.into_iter().map(snapshot).collect()
     }
 
     fn encode_cache_misses(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
@@ -161,57 +153,63 @@ fn gauge(count: usize) -> i64 {
 
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let pipelines = self.snapshots();
+        let watched = lock(&self.watched).clone();
+        let pipelines = Vec::from_iter(
+            watched.into_iter().map(|(pipeline, monitor)| Snapshot { pipeline, ..monitor.snapshot() }),
+        );
         // A metric without any samples is invalid, so encode nothing.
         if pipelines.is_empty() {
             return Ok(());
         }
+        let mut stages = Vec::new();
+        for Snapshot { pipeline, ring, stages: rows, .. } in &pipelines {
+            stages.extend(
+                rows.iter().map(|row| ([("pipeline", &**pipeline), ("stage", &row.stage)], row, *ring)),
+            );
+        }
         for (name, help, value) in COUNTERS_OF_PIPELINES {
             let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
             for pipeline in &pipelines {
-                counter(&mut metric, &of_pipeline(pipeline), value(pipeline))?;
+                counter(&mut metric, &[("pipeline", &*pipeline.pipeline)], value(pipeline))?;
             }
         }
         for (name, help, value) in GAUGES_OF_PIPELINES {
             let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for pipeline in &pipelines {
-                metric.encode_family(&of_pipeline(pipeline))?.encode_gauge(&value(pipeline))?;
+                metric.encode_family(&[("pipeline", &*pipeline.pipeline)])?.encode_gauge(&value(pipeline))?;
             }
         }
-        let stages = || {
-            pipelines.iter().flat_map(|pipeline| pipeline.stages.iter().map(move |stage| (pipeline, stage)))
-        };
+
         for (name, help, value) in GAUGES_OF_STAGES {
             let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for (pipeline, stage) in stages() {
-                metric.encode_family(&of_stage(pipeline, stage))?.encode_gauge(&value(stage))?;
+            for (labels, stage, _) in &stages {
+                metric.encode_family(labels)?.encode_gauge(&value(stage))?;
             }
         }
         for (name, help, value) in COUNTERS_OF_STAGES {
             let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-            for (pipeline, stage) in stages() {
-                counter(&mut metric, &of_stage(pipeline, stage), value(stage))?;
+            for (labels, stage, _) in &stages {
+                counter(&mut metric, labels, value(stage))?;
             }
         }
         self.encode_cache_misses(&mut encoder)?;
         let measured =
-            || stages().filter_map(|(pipeline, stage)| Some((pipeline, stage, stage.latency.as_ref()?)));
+            || stages.iter().filter_map(|(labels, stage, _)| Some((labels, stage.latency.as_ref()?)));
         for (name, help, durations) in LATENCIES.into_iter().filter(|_| measured().next().is_some()) {
             let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
-            for (pipeline, stage, latency) in measured() {
-                let (events, (sum, buckets)) =
-                    (durations(latency).events(), durations(latency).sum_and_buckets());
-                let labels = of_stage(pipeline, stage);
-                metric.encode_family(&labels)?.encode_histogram::<NoLabelSet>(sum, events, &buckets, None)?;
+            for (labels, latency) in measured() {
+                let events = durations(latency).events();
+                let (sum, buckets) = durations(latency).sum_and_buckets();
+                metric.encode_family(labels)?.encode_histogram::<NoLabelSet>(sum, events, &buckets, None)?;
             }
         }
         let sizes = "Events per finished batch";
         let mut metric =
             encoder.encode_descriptor("disruptor_stage_batch_size", sizes, None, MetricType::Histogram)?;
-        for (pipeline, stage) in stages() {
+        for (labels, stage, ring) in &stages {
             let counters = &stage.counters;
-            let buckets = counters.batch_sizes.buckets(pipeline.ring);
-            metric.encode_family(&of_stage(pipeline, stage))?.encode_histogram::<NoLabelSet>(
+            let buckets = counters.batch_sizes.buckets(*ring);
+            metric.encode_family(labels)?.encode_histogram::<NoLabelSet>(
                 counters.events as f64,
                 counters.batches,
                 &buckets,
@@ -220,14 +218,6 @@ impl Collector for Metrics {
         }
         Ok(())
     }
-}
-
-fn of_pipeline(pipeline: &Snapshot) -> [(&'static str, String); 1] {
-    [("pipeline", pipeline.pipeline.clone())]
-}
-
-fn of_stage(pipeline: &Snapshot, stage: &StageSnapshot) -> [(&'static str, String); 2] {
-    [("pipeline", pipeline.pipeline.clone()), ("stage", stage.stage.clone())]
 }
 
 fn counter(metric: &mut MetricEncoder<'_>, labels: &impl EncodeLabelSet, value: u64) -> fmt::Result {

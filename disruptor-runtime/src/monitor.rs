@@ -97,7 +97,7 @@ impl Monitor {
     fn progress(&self) -> Vec<(Progress, Vec<usize>)> {
         // Reads the cursors before the number of published events, so that a backlog is never negative.
         let rows = self.memory.control().stage_list.rows();
-        let mut stages: Vec<_> = (rows.into_iter())
+        let stages: Vec<_> = (rows.into_iter())
             .map(|row| {
                 let workers: Vec<_> = row.words.iter().map(|word| self.memory.words(*word)).collect();
                 (row.name, Position::of(&workers), row.words)
@@ -108,7 +108,7 @@ impl Monitor {
             let Position { cursor, skipped, ended, .. } = position;
             (Progress { stage, cursor, backlog: position.backlog(published), skipped, ended }, words)
         };
-        stages.drain(..).map(progress).collect()
+        stages.into_iter().map(progress).collect()
     }
 
     /// The progress of the stage with this name, or `None` if there is no such stage.

@@ -277,15 +277,13 @@ where
         let Prepared { producer, memory, tasks, collect, pollers, plan } = self.prepare(host)?;
         let (threads, started) = spawn(&*memory, tasks, plan);
         let running = Running::new(memory, threads, collect);
-        match started {
-            Ok(()) => Ok((producer, running, pollers)),
-            Err(error) => {
-                drop(pollers);
-                drop(producer);
-                drop(running);
-                Err(error)
-            }
+        if let Err(error) = started {
+            drop(pollers);
+            drop(producer);
+            drop(running);
+            return Err(error);
         }
+        Ok((producer, running, pollers))
     }
 
     /// Runs the pipeline on scoped threads while `feed` publishes. Handlers and events may borrow anything
@@ -520,10 +518,8 @@ pub(crate) fn spawn(
     plan: RunPlan,
 ) -> (Vec<thread::JoinHandle<()>>, Result<(), SpawnError>) {
     let mut threads = Vec::with_capacity(tasks.len());
-    let started = start(memory, tasks, plan, &mut |thread, body| {
-        threads.push(thread.spawn(body)?);
-        Ok(())
-    });
+    let started =
+        start(memory, tasks, plan, &mut |thread, body| thread.spawn(body).map(|it| threads.push(it)));
     (threads, started)
 }
 

@@ -196,13 +196,9 @@ pub(crate) fn short_name<T: ?Sized>() -> String {
 }
 
 fn without_paths(name: &str) -> String {
-    let mut short = String::new();
     // Splits after each character that can't be part of a path.
-    for piece in name.split_inclusive(|letter: char| !(letter.is_alphanumeric() || "_:{}#".contains(letter)))
-    {
-        short += piece.rsplit("::").next().unwrap_or(piece);
-    }
-    short
+    let pieces = name.split_inclusive(|letter: char| !(letter.is_alphanumeric() || "_:{}#".contains(letter)));
+    pieces.filter_map(|piece| piece.rsplit("::").next()).collect()
 }
 
 #[cfg(test)]

@@ -4,11 +4,11 @@ use std::fmt;
 use std::io::{self, Write as _};
 use std::time::Duration;
 
+use crate::control::{Control, EndCause};
 use crate::failure::Failure;
-use crate::memory::AnyMemory;
 #[cfg(feature = "async")]
 use crate::memory::Ended;
-use crate::memory::shared_failure;
+use crate::memory::{AnyMemory, shared_failure};
 use crate::monitor::Monitor;
 use crate::reports::Report;
 use crate::run_plan::RunPlan;
@@ -120,7 +120,10 @@ impl<H> Running<H> {
         self.join_threads();
         let collect = self.collect.get_mut().unwrap_or_else(PoisonError::into_inner).take();
         let collect = collect.expect("only this function takes it, and consumes `self`");
-        (collect(), result(&*self.memory))
+        (
+            collect(),
+            self.memory.control().failure().or_else(|| shared_failure(&*self.memory)).map_or(Ok(()), Err),
+        )
     }
 
     /// Like [`join`](Self::join), but waits no longer than `limit`.
@@ -229,14 +232,12 @@ impl<H> Running<H> {
     /// producers.
     fn wait_for_end(&self) {
         let (memory, control) = (&self.memory, self.memory.control());
-        if self.may_be_idle {
-            control.wait_for_end(None);
-            return;
-        }
-        let published = memory.claimed();
-        let runs = !control.wait_for_end(Some(REPORT_AFTER)).is_empty();
-        if runs && memory.takes_events() && memory.claimed() == published {
-            report_wait(&**memory);
+        if !self.may_be_idle {
+            let published = memory.claimed();
+            let runs = !control.wait_for_end(Some(REPORT_AFTER)).is_empty();
+            if runs && memory.takes_events() && memory.claimed() == published {
+                report_wait(control);
+            }
         }
         control.wait_for_end(None);
     }
@@ -264,8 +265,7 @@ impl<H> Running<H> {
 
 /// Warns that a join is waiting for idle producers. Without this, a user whose join never returns can't find
 /// the reason.
-fn report_wait(memory: &dyn AnyMemory) {
-    let control = memory.control();
+fn report_wait(control: &Control) {
     control.reports.send(Report::Waiting(REPORT_AFTER));
     if cfg!(not(feature = "tracing")) {
         let name = if control.pipeline.is_empty() { "" } else { &format!(" `{}`", control.pipeline) };
@@ -287,7 +287,7 @@ impl<H> Drop for Running<H> {
         // If `collect` is still present, the user never called a join. Record that the pipeline ends because
         // this handle was dropped.
         if self.collect.get_mut().unwrap_or_else(PoisonError::into_inner).is_some() {
-            self.memory.control().leave_without_handle();
+            self.memory.control().end_by(EndCause::Handle);
         }
         self.memory.close();
         if !self.overdue && !self.is_own_thread() && !is_writing(&*self.memory) {
@@ -307,11 +307,6 @@ impl<H> fmt::Debug for Running<H> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Running").field("monitor", &self.monitor()).finish_non_exhaustive()
     }
-}
-
-/// Returns the first failure of a pipeline that has ended, as an error.
-fn result(memory: &dyn AnyMemory) -> Result<(), Failure> {
-    memory.control().failure().or_else(|| shared_failure(memory)).map_or(Ok(()), Err)
 }
 
 /// Why a join with a deadline returns no handlers.

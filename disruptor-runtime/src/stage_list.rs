@@ -3,27 +3,36 @@
 
 use disruptor_topology::Topology;
 
-use crate::sync::Arc;
+/// The stages of a pipeline. If it was built at run time, they may change at any time.
+pub(crate) trait StageList: std::fmt::Debug + Send + Sync {
+    /// The pipeline's name.
+    fn pipeline(&self) -> &'static str;
 
-/// The stages of a pipeline.
-#[derive(Debug)]
-pub(crate) enum StageList {
-    /// The stages of a declaration. Their words are in the same order.
-    Declared(&'static Topology),
-    /// The stages of a pipeline that was built at run time. They may change at any time.
-    Built(Arc<dyn BuiltStages>),
-}
-
-/// The stages of a pipeline that was built at run time. Each method corresponds to the [`StageList`] method
-/// with the same name.
-pub(crate) trait BuiltStages: std::fmt::Debug + Send + Sync {
-    fn name(&self) -> &'static str;
+    /// The number of words, whether used or not.
     fn capacity(&self) -> usize;
+
+    /// The current stages, in the order of the declaration.
     fn rows(&self) -> Vec<Row>;
+
+    /// The name of the stage that has this word.
     fn name_of(&self, word: usize) -> &'static str;
+
+    /// The label of the thread with this word: `risk`, or `work[2]` for one of several workers.
     fn label(&self, word: usize) -> String;
+
+    /// The names of the stages that the stage with this word waits for; empty if it waits for the producers.
     fn after(&self, word: usize) -> Vec<String>;
+
+    /// The words of the stages that the stage with this word waits for; empty if it waits for the producers,
+    /// or if the pipeline was built at run time.
+    fn directly_before(&self, _word: usize) -> Vec<usize> {
+        Vec::new()
+    }
+
+    /// The words of all stages upstream of the stage with this word, directly or indirectly.
     fn before(&self, word: usize) -> Vec<usize>;
+
+    /// The current stages and their order.
     fn topology(&self) -> &'static Topology;
 }
 
@@ -33,89 +42,48 @@ pub(crate) struct Row {
     pub(crate) words: Vec<usize>,
 }
 
-impl StageList {
-    /// The pipeline's name.
-    pub(crate) fn pipeline(&self) -> &'static str {
-        match self {
-            Self::Declared(topology) => topology.name,
-            Self::Built(registry) => registry.name(),
-        }
+/// The stages of a declaration. Their words are in the same order.
+impl StageList for &'static Topology {
+    fn pipeline(&self) -> &'static str {
+        self.name
     }
 
-    /// The number of words, whether used or not.
-    pub(crate) fn capacity(&self) -> usize {
-        match self {
-            Self::Declared(topology) => topology.threads(),
-            Self::Built(registry) => registry.capacity(),
-        }
+    fn capacity(&self) -> usize {
+        self.threads()
     }
 
-    /// The current stages, in the order of the declaration.
-    pub(crate) fn rows(&self) -> Vec<Row> {
-        match self {
-            Self::Declared(topology) => {
-                let mut words = 0..;
-                let mut row = |name, workers| Row { name, words: words.by_ref().take(workers).collect() };
-                topology.stages.iter().map(|stage| row(stage.name, stage.workers)).collect()
-            }
-            Self::Built(registry) => registry.rows(),
-        }
+    fn rows(&self) -> Vec<Row> {
+        let mut words = 0..;
+        self.stages
+            .iter()
+            .map(|stage| Row { name: stage.name, words: words.by_ref().take(stage.workers).collect() })
+            .collect()
     }
 
-    /// The name of the stage that has this word.
-    pub(crate) fn name_of(&self, word: usize) -> &'static str {
-        match self {
-            Self::Declared(topology) => topology.stages[topology.stage_of(word)].name,
-            Self::Built(registry) => registry.name_of(word),
-        }
+    fn name_of(&self, word: usize) -> &'static str {
+        self.stages[self.stage_of(word)].name
     }
 
-    /// The label of the thread with this word: `risk`, or `work[2]` for one of several workers.
-    pub(crate) fn label(&self, word: usize) -> String {
-        match self {
-            Self::Declared(topology) => topology.label(word),
-            Self::Built(registry) => registry.label(word),
-        }
+    fn label(&self, word: usize) -> String {
+        Topology::label(self, word)
     }
 
-    /// The names of the stages that the stage with this word waits for; empty if it waits for the producers.
-    pub(crate) fn after(&self, word: usize) -> Vec<String> {
-        match self {
-            Self::Declared(topology) => {
-                let stages = topology.stages;
-                let after = stages[topology.stage_of(word)].after.iter();
-                after.map(|at| stages[*at].name.to_owned()).collect()
-            }
-            Self::Built(registry) => registry.after(word),
-        }
+    fn after(&self, word: usize) -> Vec<String> {
+        self.stages[self.stage_of(word)].after.iter().map(|at| self.stages[*at].name.to_owned()).collect()
     }
 
-    /// The words of the stages that the stage with this word waits for; empty if it waits for the producers,
-    /// or if the pipeline was built at run time.
-    pub(crate) fn directly_before(&self, word: usize) -> Vec<usize> {
-        let Self::Declared(topology) = self else { return Vec::new() };
-        let after = topology.stages[topology.stage_of(word)].after;
-        (0..topology.threads()).filter(|word| after.contains(&topology.stage_of(*word))).collect()
+    fn directly_before(&self, word: usize) -> Vec<usize> {
+        let after = self.stages[self.stage_of(word)].after;
+        (0..self.threads()).filter(|word| after.contains(&self.stage_of(*word))).collect()
     }
 
-    /// The words of all stages upstream of the stage with this word, directly or indirectly.
-    pub(crate) fn before(&self, word: usize) -> Vec<usize> {
-        match self {
-            Self::Declared(topology) => {
-                let after = |stage: usize| topology.stages[stage].after.to_vec();
-                let before = reached(topology.stage_of(word), after);
-                (0..topology.threads()).filter(|word| before.contains(&topology.stage_of(*word))).collect()
-            }
-            Self::Built(registry) => registry.before(word),
-        }
+    fn before(&self, word: usize) -> Vec<usize> {
+        let before = reached(self.stage_of(word), |stage| self.stages[stage].after.to_vec());
+        (0..self.threads()).filter(|word| before.contains(&self.stage_of(*word))).collect()
     }
 
-    /// The current stages and their order.
-    pub(crate) fn topology(&self) -> &'static Topology {
-        match self {
-            Self::Declared(topology) => topology,
-            Self::Built(registry) => registry.topology(),
-        }
+    fn topology(&self) -> &'static Topology {
+        self
     }
 }
 

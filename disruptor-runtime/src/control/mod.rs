@@ -36,7 +36,7 @@ pub(crate) enum State {
 
 /// Why a pipeline ended by itself.
 #[derive(Clone, Copy, Debug)]
-enum EndCause {
+pub(crate) enum EndCause {
     /// The poller with this name was dropped.
     Poller(&'static str),
     /// There are no sequences left.
@@ -50,7 +50,7 @@ enum EndCause {
 pub struct Control {
     /// The pipeline's name.
     pub(crate) pipeline: &'static str,
-    pub(crate) stage_list: StageList,
+    pub(crate) stage_list: Arc<dyn StageList>,
     state: AtomicU32,
     failure: Mutex<Option<Failure>>,
     plan: Mutex<Arc<RunPlan>>,
@@ -87,7 +87,7 @@ struct Starts {
 }
 
 impl Control {
-    pub(crate) fn new(stage_list: StageList) -> Self {
+    pub(crate) fn new(stage_list: Arc<dyn StageList>) -> Self {
         Self {
             running: Mutex::new(Starts { count: 0, on: vec![0; stage_list.capacity()] }),
             pipeline: stage_list.pipeline(),
@@ -146,12 +146,7 @@ impl Control {
     /// Keeps the failure if it is the first one.
     pub(crate) fn record(&self, failure: Failure) {
         let mut kept = lock(&self.failure);
-        let surplus = if kept.is_none() {
-            *kept = Some(failure);
-            None
-        } else {
-            Some(failure)
-        };
+        let surplus = if kept.is_none() { kept.replace(failure) } else { Some(failure) };
         drop(kept);
         // Drop a later failure only after unlocking. It holds the user's error value, whose destructor may
         // panic, or may query the first failure and so take this lock.
@@ -175,8 +170,9 @@ impl Control {
 
     /// Removes the thread of this stage or worker from the plan.
     pub(crate) fn leave_plan(&self, label: &str) {
-        let mut known = lock(&self.plan);
-        Arc::make_mut(&mut known).threads.retain(|thread| !thread.stages.iter().any(|stage| stage == label));
+        Arc::make_mut(&mut lock(&self.plan))
+            .threads
+            .retain(|thread| !thread.stages.iter().any(|stage| stage == label));
     }
 
     pub(crate) fn plan(&self) -> Arc<RunPlan> {
@@ -195,22 +191,8 @@ impl Control {
         })
     }
 
-    /// If the pipeline is still open, records that it ends because this poller is dropped.
-    pub(crate) fn leave(&self, poller: &'static str) {
-        self.end_by(EndCause::Poller(poller));
-    }
-
-    /// If the pipeline is still open, records that it ends because no sequences are left.
-    pub(crate) fn use_up(&self) {
-        self.end_by(EndCause::NoSequence);
-    }
-
-    /// If the pipeline is still open, records that it ends because its `Running` is dropped.
-    pub(crate) fn leave_without_handle(&self) {
-        self.end_by(EndCause::Handle);
-    }
-
-    fn end_by(&self, cause: EndCause) {
+    /// If the pipeline is still open, records why it ends.
+    pub(crate) fn end_by(&self, cause: EndCause) {
         if self.state() == State::Open {
             lock(&self.end_cause).get_or_insert(cause);
         }
@@ -223,8 +205,7 @@ impl Control {
 
     /// Takes the threads of the added stage with this id.
     pub(crate) fn threads_of(&self, id: u64) -> Vec<thread::JoinHandle<()>> {
-        let mut added = lock(&self.added);
-        added.extract_if(.., |(of, _)| *of == id).map(|(_, thread)| thread).collect()
+        lock(&self.added).extract_if(.., |(of, _)| *of == id).map(|(_, thread)| thread).collect()
     }
 
     /// Takes the threads of all added stages.
@@ -309,11 +290,8 @@ impl Control {
         let begun = Instant::now();
         let mut running = lock(&self.running);
         while is_running(&running) {
-            let left = limit.map(|limit| limit.saturating_sub(begun.elapsed()));
-            if left == Some(Duration::ZERO) {
-                break;
-            }
-            running = match left {
+            running = match limit.map(|limit| limit.saturating_sub(begun.elapsed())) {
+                Some(Duration::ZERO) => break,
                 None => self.ended.wait(running).unwrap_or_else(PoisonError::into_inner),
                 Some(left) => {
                     self.ended.wait_timeout(running, left).unwrap_or_else(PoisonError::into_inner).0
@@ -336,7 +314,7 @@ mod tests {
         const ROW: StageRow = StageRow { name: "work", after: &[], gates: true, access: &[], workers: 1 };
         static TOPOLOGY: Topology =
             Topology { name: "", ring: 8, producers: Producers::Single, stages: &[ROW] };
-        let control = Control::new(StageList::Declared(&TOPOLOGY));
+        let control = Control::new(Arc::new(&TOPOLOGY));
         assert_eq!(control.starts(&[0]), []);
         control.started(0);
         let first = control.starts(&[0]);

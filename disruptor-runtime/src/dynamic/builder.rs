@@ -14,7 +14,7 @@ use super::registry::Registry;
 use super::stage::Stage;
 use super::{Many, One};
 use crate::Sequence;
-use crate::memory::begin_at;
+use crate::memory::{Memory, begin_at};
 use crate::placement::{Cores, HugePages, SystemSettings};
 use crate::producer::Overflow;
 use crate::publication::Publication;
@@ -195,7 +195,6 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
     /// so `a + b` means `a -> b`. [`build`](Self::build) reports errors in the string.
     pub fn chains(&mut self, chains: &str, stages: impl IntoIterator<Item = Stage<E>>) -> &mut Self {
         let given: Vec<_> = stages.into_iter().collect();
-        let workers = |name: &str| given.iter().find(|stage| stage.name == name).map(Stage::workers);
         match parse(chains) {
             Err(findings) => {
                 self.problems.extend(findings.iter().map(|finding| problem::in_text(finding, chains)))
@@ -203,7 +202,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
             Ok(graph) => {
                 for stage in graph.stages() {
                     let (name, count) = (graph.name(stage), graph.workers(stage));
-                    match workers(name) {
+                    match given.iter().find(|stage| stage.name == name).map(Stage::workers) {
                         None => self.problems.push(problem::not_given(name)),
                         Some(workers) if count > 1 && workers != count => {
                             self.problems.push(problem::other_count(name, count, workers));
@@ -263,11 +262,10 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
         let slots = fill(ring, event, &mut pages)
             .ok_or_else(|| BuildError { problems: vec![problem::memory(ring, size_of::<E>())] })?;
         let stages: Vec<_> = self.stages.into_iter().map(|(stage, _)| stage).zip(joined).collect();
-        let blocks = |stage: &Stage<E>| stage.wait.as_ref().is_some_and(AnyWait::blocks);
         let wakes = self.wakes
-            || self.wait.blocks()
-            || self.producer_wait.blocks()
-            || stages.iter().any(|(stage, _)| blocks(stage));
+            || self.wait.blocks
+            || self.producer_wait.blocks
+            || stages.iter().any(|(stage, _)| stage.wait.as_ref().is_some_and(|wait| wait.blocks));
         let memory = Arc::new(Dynamic::new(slots, registry, wakes));
         if self.first > 0 {
             begin_at(&*memory, self.first);
@@ -275,7 +273,22 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Builder<E, P> {
         }
         let wait = self.wait.in_pipeline(wakes);
         let producer_wait = self.producer_wait.in_pipeline(wakes);
-        Ok(Built::new(memory, stages, wait, producer_wait, self.overflow, self.settings, pages.made()))
+        if self.settings.latency {
+            memory.cold().control.measure_latency();
+        }
+        for (_, joined) in &stages {
+            // Nothing is published yet, so all stages begin with the first event.
+            memory.add_gates(&joined.words, if joined.gates { &joined.words } else { &[] });
+        }
+        Ok(Built {
+            memory,
+            stages,
+            wait,
+            producer_wait,
+            overflow: self.overflow,
+            settings: self.settings,
+            pages: pages.made(),
+        })
     }
 }
 

@@ -1,5 +1,6 @@
 //! Starts a pipeline that was built at run time.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use disruptor_topology::Topology;
@@ -29,41 +30,20 @@ use crate::sync::Arc;
 /// with [`spawn`](Self::spawn).
 #[must_use = "a pipeline does nothing before you call `spawn`"]
 pub struct Built<E, P = One> {
-    memory: Arc<Dynamic<E, P>>,
-    stages: Vec<(Stage<E>, Joined)>,
-    wait: AnyWait,
-    producer_wait: AnyWait,
-    overflow: Overflow,
-    settings: SystemSettings,
-    pages: RequestedPages,
+    pub(super) memory: Arc<Dynamic<E, P>>,
+    pub(super) stages: Vec<(Stage<E>, Joined)>,
+    pub(super) wait: AnyWait,
+    pub(super) producer_wait: AnyWait,
+    pub(super) overflow: Overflow,
+    pub(super) settings: SystemSettings,
+    /// The number of bytes on huge pages, if they were requested, and warnings about them.
+    pub(super) pages: (Option<usize>, Vec<Warning>),
 }
-
-/// The number of bytes on huge pages, if they were requested, and warnings about them.
-type RequestedPages = (Option<usize>, Vec<Warning>);
 
 /// What `spawn_with_pollers` returns: the producer, the running pipeline and the pollers.
 type WithPollers<E, P> = (DynamicProducer<E, P>, Running<Handlers>, Pollers<E, P>);
 
 impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
-    pub(super) fn new(
-        memory: Arc<Dynamic<E, P>>,
-        stages: Vec<(Stage<E>, Joined)>,
-        wait: AnyWait,
-        producer_wait: AnyWait,
-        overflow: Overflow,
-        settings: SystemSettings,
-        pages: RequestedPages,
-    ) -> Self {
-        if settings.latency {
-            memory.cold().control.measure_latency();
-        }
-        for (_, joined) in &stages {
-            // Nothing is published yet, so all stages begin with the first event.
-            memory.add_gates(&joined.words, if joined.gates { &joined.words } else { &[] });
-        }
-        Self { memory, stages, wait, producer_wait, overflow, settings, pages }
-    }
-
     /// Returns the stages and their order. Draw them with `{}`, `to_mermaid()` or `to_dot()`. Each distinct
     /// topology that this method returns stays allocated for the life of the process.
     #[must_use]
@@ -113,7 +93,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
         let producer = unsafe { Producer::new(Arc::clone(&memory), Gates::default(), producer_wait) };
         let producer = producer.with_overflow(overflow);
         let mut plan = Launch::new(Arc::clone(&memory));
-        let mut pollers = Pollers::new();
+        let mut pollers = Pollers(BTreeMap::new());
         let mut ids = Vec::new();
         for (stage, joined) in stages {
             if let Role::Poller(on_drop) = stage.role {
@@ -121,7 +101,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
                 // SAFETY: the registry gives each word to one stage only, with the words that the stage waits
                 // for.
                 let poller = unsafe { poller(Arc::clone(&memory), &joined, wait, on_drop) };
-                pollers.add(stage.name, poller);
+                pollers.0.insert(stage.name, poller);
             } else {
                 ids.push((joined.id, launch(&mut plan, stage, &joined, &wait)));
             }
@@ -141,15 +121,13 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Built<E, P> {
         }
         let collect = Arc::clone(&memory);
         let running = Running::new(memory, threads, Box::new(move || Handlers::collect(&*collect)));
-        match started {
-            Ok(()) => Ok((producer, running, pollers)),
-            Err(error) => {
-                drop(pollers);
-                drop(producer);
-                drop(running);
-                Err(error)
-            }
+        if let Err(error) = started {
+            drop(pollers);
+            drop(producer);
+            drop(running);
+            return Err(error);
         }
+        Ok((producer, running, pollers))
     }
 }
 

@@ -181,7 +181,8 @@ pub struct AnyWait {
     /// The mutex exists to make producers `Sync`, and with them the errors that contain a producer. Waiting
     /// doesn't lock it, because the waiter has `&mut` access.
     inside: Mutex<Box<dyn ErasedWait>>,
-    blocks: bool,
+    /// True if the inner wait strategy may park.
+    pub(super) blocks: bool,
     /// Whether this pipeline sends wake-ups. If not, the wait strategy sleeps briefly instead of parking.
     may_park: bool,
 }
@@ -235,11 +236,6 @@ impl AnyWait {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// True if the inner wait strategy may park.
-    pub(super) fn blocks(&self) -> bool {
-        self.blocks
-    }
-
     /// Adapts the wait strategy to whether the pipeline sends wake-ups.
     pub(super) fn in_pipeline(self, wakes: bool) -> Self {
         Self { may_park: wakes, ..self }
@@ -289,13 +285,7 @@ impl Wait for AnyWait {
 
 /// The wait strategy of a producer in a pipeline that sends wake-ups.
 #[derive(Clone)]
-pub struct WakingWait(AnyWait);
-
-impl WakingWait {
-    pub(super) fn new(wait: AnyWait) -> Self {
-        Self(wait)
-    }
-}
+pub struct WakingWait(pub(super) AnyWait);
 
 impl Wait for WakingWait {
     const BLOCKS: bool = true;

@@ -10,6 +10,7 @@ use super::memory::Dynamic;
 use super::registry::{Member, State};
 use crate::memory::Memory;
 use crate::publication::Publication;
+use crate::stage::Slot;
 use crate::sync::thread;
 
 /// The handlers of a pipeline that was built at run time, or of a stage that was removed from it.
@@ -24,7 +25,7 @@ impl Handlers {
         loop {
             let mut registry = memory.registry();
             registry.closed = true;
-            if registry.members().iter().all(|member| member.state != State::Starting) {
+            if registry.members.iter().all(|member| member.state != State::Starting) {
                 break;
             }
             drop(registry);
@@ -33,25 +34,13 @@ impl Handlers {
             thread::sleep(Duration::from_micros(50));
         }
         memory.cold().control.wait_for_end(None);
-        let mut handlers = Self::default();
-        for member in memory.registry().members() {
-            handlers.add(member);
-        }
-        handlers
+        Self::of(&mut memory.registry().members)
     }
 
-    /// Returns the handlers of a stage whose threads have ended.
-    pub(super) fn of(member: &mut Member) -> Self {
-        let mut handlers = Self::default();
-        handlers.add(member);
-        handlers
-    }
-
-    fn add(&mut self, member: &mut Member) {
-        if !member.poller {
-            let taken = member.handlers.drain(..).map(crate::stage::Slot::take);
-            self.0.insert(member.name, taken.collect());
-        }
+    /// Returns the handlers of stages whose threads have ended.
+    pub(super) fn of(members: &mut [Member]) -> Self {
+        let take = |member: &mut Member| (member.name, member.handlers.drain(..).map(Slot::take).collect());
+        Self(members.iter_mut().filter(|member| !member.poller).map(take).collect())
     }
 
     /// Takes the handler of the stage with this name. Returns `None` if the handler has another type, or was
@@ -66,8 +55,7 @@ impl Handlers {
     /// Takes the handlers of the pool with this name, in the order of its workers. Returns `None` if they
     /// have another type, or were taken before.
     pub fn take_workers<H: Any>(&mut self, name: &str) -> Option<Vec<H>> {
-        let workers = self.0.get(name)?;
-        if !workers.iter().all(|worker| worker.is::<H>()) {
+        if !self.0.get(name)?.iter().all(|worker| worker.is::<H>()) {
             return None;
         }
         let workers = self.0.remove(name)?;

@@ -8,19 +8,8 @@ use crate::publication::Publication;
 /// A guard that removes a new stage when dropped, unless the stage has started. This is needed because the OS
 /// may fail to start the stage's threads, or user code may panic before they start.
 pub(super) struct Joining<'a, E: Send + Sync, P: Publication> {
-    memory: &'a Dynamic<E, P>,
-    joined: &'a Joined,
-}
-
-impl<'a, E: Send + Sync, P: Publication> Joining<'a, E, P> {
-    pub(super) fn new(memory: &'a Dynamic<E, P>, joined: &'a Joined) -> Self {
-        Self { memory, joined }
-    }
-
-    /// Keeps the stage, as its threads have started.
-    pub(super) fn started(self) {
-        std::mem::forget(self);
-    }
+    pub(super) memory: &'a Dynamic<E, P>,
+    pub(super) joined: &'a Joined,
 }
 
 impl<E: Send + Sync, P: Publication> Drop for Joining<'_, E, P> {
@@ -36,8 +25,7 @@ impl<E: Send + Sync, P: Publication> Drop for Joining<'_, E, P> {
         for &word in &joined.words {
             memory.replace_gate(word, &upstreams, || ());
         }
-        let left = registry.leave(joined.id);
-        if let Some((_, words)) = left {
+        if let Some((_, words)) = registry.leave(joined.id) {
             memory.reuse(&mut registry, words);
         }
         drop(registry);

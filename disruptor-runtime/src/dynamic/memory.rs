@@ -20,7 +20,6 @@ use crate::memory::{Cold, LocalWords, Memory, StageWords, wake_all};
 use crate::progress::END;
 use crate::publication::Publication;
 use crate::signal::{Parking, Waiting};
-use crate::stage_list::StageList;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, MutexGuard, Ordering, UnsafeCell, lock};
 
 /// The memory of a pipeline that is built at run time.
@@ -158,7 +157,7 @@ impl<E, P: Publication> Dynamic<E, P> {
         assert!(slots.len().is_power_of_two(), "the builder has checked it");
         let mut head = MaybeUninit::uninit();
         P::init(&mut head, slots.len());
-        let words = registry.capacity();
+        let words = registry.capacity;
         let hot = Hot {
             slots,
             stages: (0..words).map(|_| StageWords::default()).collect(),
@@ -174,7 +173,7 @@ impl<E, P: Publication> Dynamic<E, P> {
             gates: Mutex::default(),
             gates_version: AtomicU64::new(0),
             cold: Cold {
-                control: Control::new(StageList::Built(Arc::clone(&registry) as _)),
+                control: Control::new(Arc::clone(&registry) as _),
                 published: Parking::default(),
                 segment: None,
             },

@@ -12,7 +12,7 @@ static TOPOLOGIES: Mutex<Vec<&'static Topology>> = Mutex::new(Vec::new());
 /// Returns the name with a static lifetime. Names are interned, so repeatedly adding a stage under the same
 /// name needs no more memory.
 pub(crate) fn intern(name: &str) -> &'static str {
-    keep(&NAMES, |known| *known == name, || Box::leak(name.into()))
+    keep(&NAMES, |known| known == name, || Box::leak(name.into()))
 }
 
 /// Returns the interned topology for which `is_this` is true, or interns the one that `make` creates. A
@@ -21,12 +21,12 @@ pub(super) fn intern_topology(
     is_this: impl Fn(&Topology) -> bool,
     make: impl FnOnce() -> Topology,
 ) -> &'static Topology {
-    keep(&TOPOLOGIES, |known| is_this(known), || Box::leak(Box::new(make())))
+    keep(&TOPOLOGIES, is_this, || Box::leak(Box::new(make())))
 }
 
 fn keep<T: ?Sized>(
     kept: &Mutex<Vec<&'static T>>,
-    is_this: impl Fn(&&'static T) -> bool,
+    is_this: impl Fn(&T) -> bool,
     make: impl FnOnce() -> &'static T,
 ) -> &'static T {
     let mut kept = kept.lock().unwrap_or_else(PoisonError::into_inner);

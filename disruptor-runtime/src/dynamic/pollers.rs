@@ -63,17 +63,11 @@ pub(super) unsafe fn poller<E: Send + Sync + 'static, P: Publication + 'static>(
 }
 
 /// The pollers of a pipeline, by name. Pollers that you don't take are dropped with this value.
-pub struct Pollers<E: Send + Sync + 'static, P: Publication + 'static = One>(BTreeMap<String, Poller<E, P>>);
+pub struct Pollers<E: Send + Sync + 'static, P: Publication + 'static = One>(
+    pub(super) BTreeMap<String, Poller<E, P>>,
+);
 
 impl<E: Send + Sync + 'static, P: Publication + 'static> Pollers<E, P> {
-    pub(super) fn new() -> Self {
-        Self(BTreeMap::new())
-    }
-
-    pub(super) fn add(&mut self, name: String, poller: Poller<E, P>) {
-        self.0.insert(name, poller);
-    }
-
     /// Takes the poller with this name. Returns `None` if there is none, or if it was taken before.
     pub fn take(&mut self, name: &str) -> Option<Poller<E, P>> {
         self.0.remove(name)

@@ -10,18 +10,15 @@ use crate::sync::Arc;
 pub(super) enum Share<E> {
     /// The workers get the events round-robin.
     Turns,
-    /// Events with the same key go to the same worker.
-    Key(Key<E>),
+    /// Events with the same key go to the same worker. The function returns the key's hash.
+    Key(Arc<dyn Fn(&E) -> u64 + Send + Sync>),
 }
-
-/// Returns the hash of an event's key.
-pub(super) struct Key<E>(pub(super) Arc<dyn Fn(&E) -> u64 + Send + Sync>);
 
 impl<E> Clone for Share<E> {
     fn clone(&self) -> Self {
         match self {
             Self::Turns => Self::Turns,
-            Self::Key(Key(key)) => Self::Key(Key(Arc::clone(key))),
+            Self::Key(key) => Self::Key(Arc::clone(key)),
         }
     }
 }
@@ -75,7 +72,7 @@ unsafe impl<E: Sync> Apply<E> for Worker<E> {
         let worker = match &self.share {
             Share::Turns => sequence as usize % self.workers,
             // SAFETY: the event is valid, and no worker writes to it.
-            Share::Key(Key(key)) => spread(key(unsafe { &*event }), self.workers),
+            Share::Key(key) => spread(key(unsafe { &*event }), self.workers),
         };
         worker == self.index
     }

@@ -144,7 +144,7 @@ pub(super) fn in_text(finding: &Finding, chains: &str) -> Problem {
         Concern::Text(range) => chains.get(range.clone()).map(|text| (range.start, text)),
         _ => None,
     });
-    let place = place.map(|(at, text)| format!(" (at byte {at}: `{text}`)")).unwrap_or_default();
+    let place = place.map_or_default(|(at, text)| format!(" (at byte {at}: `{text}`)"));
     Problem {
         code: finding.code.as_str(),
         text: format!("{}{place}", finding.text),

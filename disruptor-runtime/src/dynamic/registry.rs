@@ -9,7 +9,7 @@ use super::names::{intern, intern_topology};
 use super::new_stage::NewStage;
 use super::problem::{self, Problem};
 use crate::stage::Slot;
-use crate::stage_list::{BuiltStages, Row, reached};
+use crate::stage_list::{Row, StageList, reached};
 use crate::sync::{Mutex, lock};
 
 /// The current stages of a pipeline.
@@ -17,9 +17,10 @@ pub(crate) struct Registry {
     name: &'static str,
     ring: usize,
     producers: Producers,
-    members: Vec<Member>,
-    free: Vec<usize>,
-    capacity: usize,
+    pub(super) members: Vec<Member>,
+    /// The words that new stages may take.
+    pub(super) free: Vec<usize>,
+    pub(super) capacity: usize,
     next_id: u64,
     /// True once the threads run.
     pub(super) started: bool,
@@ -79,27 +80,8 @@ impl Registry {
         }
     }
 
-    pub(crate) fn name(&self) -> &'static str {
-        self.name
-    }
-
-    pub(crate) fn capacity(&self) -> usize {
-        self.capacity
-    }
-
-    pub(crate) fn rows(&self) -> Vec<Row> {
-        self.members.iter().map(|member| Row { name: member.name, words: member.words.clone() }).collect()
-    }
-
     pub(crate) fn name_of(&self, word: usize) -> &'static str {
         self.with_word(word).map_or("removed", |(member, _)| member.name)
-    }
-
-    pub(crate) fn label(&self, word: usize) -> String {
-        match self.with_word(word) {
-            Some((member, worker)) if member.words.len() > 1 => format!("{}[{worker}]", member.name),
-            _ => self.name_of(word).to_owned(),
-        }
     }
 
     fn with_word(&self, word: usize) -> Option<(&Member, usize)> {
@@ -188,8 +170,7 @@ impl Registry {
             let stage = graph.stage_named(name)?;
             self.members.get(stage.index()).is_none_or(|member| member.state == State::Live).then_some(stage)
         };
-        let named: Vec<&str> = ids.iter().map(|&id| graph.name(id)).collect();
-        let named: Vec<String> = named.into_iter().map(str::to_owned).collect();
+        let named: Vec<_> = ids.iter().map(|&id| graph.name(id).to_owned()).collect();
         for (new, &stage) in new_stages.iter().zip(&ids[before..]) {
             for name in &new.after {
                 match known(&graph, name) {
@@ -209,22 +190,18 @@ impl Registry {
         if words > self.free.len() {
             problems.push(problem::no_room(words, self.free.len()));
         }
-        let plan = match check(&graph) {
-            Ok(plan) => Some(plan),
+        match check(&graph) {
+            Ok(plan) if problems.is_empty() => return Ok(self.add(new_stages, &ids[before..], &plan)),
+            Ok(_) => {}
             Err(findings) => {
-                problems.extend(findings.iter().map(|finding| problem::of_finding(finding, &graph)));
-                None
+                problems.extend(findings.iter().map(|finding| problem::of_finding(finding, &graph)))
             }
-        };
-        match plan {
-            Some(plan) if problems.is_empty() => Ok(self.add(new_stages, &ids[before..], &plan)),
-            _ => Err(problems),
         }
+        Err(problems)
     }
 
     /// Adds stages that have passed the checks.
     fn add(&mut self, new_stages: &[NewStage], stages: &[StageId], plan: &Plan) -> Vec<Joined> {
-        let first_id = self.next_id;
         let before = self.members.len();
         for new in new_stages {
             let words = self.free.split_off(self.free.len() - new.workers).into_iter().rev().collect();
@@ -246,7 +223,7 @@ impl Registry {
             let upstreams: Vec<usize> = plan.upstreams(stage).iter().map(|id| id.index()).collect();
             self.members[before + at].after = upstreams.iter().map(|&at| self.members[at].id).collect();
             joined.push(Joined {
-                id: first_id + at as u64,
+                id: self.members[before + at].id,
                 words: self.members[before + at].words.clone(),
                 upstreams: upstreams.iter().flat_map(|&at| &self.members[at].words).copied().collect(),
                 gates: plan.gates().contains(&stage),
@@ -264,39 +241,11 @@ impl Registry {
         self.with_word(word).map(|(member, _)| member.id)
     }
 
-    pub(super) fn named(&self, name: &str) -> Option<&Member> {
-        self.members.iter().find(|member| member.name == name)
-    }
-
-    pub(super) fn members(&mut self) -> &mut [Member] {
-        &mut self.members
-    }
-
-    /// Returns the names of the stages that wait for this one.
-    pub(super) fn followers(&self, id: u64) -> Vec<&'static str> {
-        self.members.iter().filter(|member| member.after.contains(&id)).map(|member| member.name).collect()
-    }
-
-    /// Returns the names of the stages that the stage with this word waits for.
-    pub(crate) fn after(&self, word: usize) -> Vec<String> {
-        let Some((member, _)) = self.with_word(word) else { return Vec::new() };
-        let after = self.members.iter().filter(|other| member.after.contains(&other.id));
-        after.map(|other| other.name.to_owned()).collect()
-    }
-
-    /// Returns the words of all stages upstream of the stage with this word, directly or indirectly.
-    pub(crate) fn before(&self, word: usize) -> Vec<usize> {
-        let Some(id) = self.id_of(word) else { return Vec::new() };
-        let member = |id: u64| self.members.iter().find(|member| member.id == id);
-        let before = reached(id, |id| member(id).map_or_else(Vec::new, |member| member.after.clone()));
-        before.into_iter().filter_map(member).flat_map(|member| &member.words).copied().collect()
-    }
-
     /// Returns the words that a stage waits for; empty for the producers.
     pub(super) fn upstreams(&self, id: u64) -> Vec<usize> {
-        let Some(member) = self.members.iter().find(|member| member.id == id) else { return Vec::new() };
         let of = |id: &u64| self.members.iter().find(|member| member.id == *id);
-        member.after.iter().filter_map(of).flat_map(|member| &member.words).copied().collect()
+        let after = of(&id).into_iter().flat_map(|member| &member.after);
+        after.filter_map(of).flat_map(|member| &member.words).copied().collect()
     }
 
     /// Removes a stage that no other stage waits for. Returns the stage, and the words that have become free.
@@ -330,25 +279,24 @@ impl Registry {
         words.retain(|word| !self.members.iter().any(|member| member.retired.contains(word)));
         words
     }
-
-    /// Makes these words available to new stages.
-    pub(super) fn free(&mut self, words: Vec<usize>) {
-        self.free.extend(words);
-    }
 }
 
 // Each call locks the registry, so the stages may change between two calls.
-impl BuiltStages for Mutex<Registry> {
-    fn name(&self) -> &'static str {
-        lock(self).name()
+impl StageList for Mutex<Registry> {
+    fn pipeline(&self) -> &'static str {
+        lock(self).name
     }
 
     fn capacity(&self) -> usize {
-        lock(self).capacity()
+        lock(self).capacity
     }
 
     fn rows(&self) -> Vec<Row> {
-        lock(self).rows()
+        lock(self)
+            .members
+            .iter()
+            .map(|member| Row { name: member.name, words: member.words.clone() })
+            .collect()
     }
 
     fn name_of(&self, word: usize) -> &'static str {
@@ -356,15 +304,26 @@ impl BuiltStages for Mutex<Registry> {
     }
 
     fn label(&self, word: usize) -> String {
-        lock(self).label(word)
+        let registry = lock(self);
+        match registry.with_word(word) {
+            Some((member, worker)) if member.words.len() > 1 => format!("{}[{worker}]", member.name),
+            _ => registry.name_of(word).to_owned(),
+        }
     }
 
     fn after(&self, word: usize) -> Vec<String> {
-        lock(self).after(word)
+        let registry = lock(self);
+        let Some((member, _)) = registry.with_word(word) else { return Vec::new() };
+        let after = registry.members.iter().filter(|other| member.after.contains(&other.id));
+        after.map(|other| other.name.to_owned()).collect()
     }
 
     fn before(&self, word: usize) -> Vec<usize> {
-        lock(self).before(word)
+        let registry = lock(self);
+        let Some(id) = registry.id_of(word) else { return Vec::new() };
+        let member = |id: u64| registry.members.iter().find(|member| member.id == id);
+        let before = reached(id, |id| member(id).map_or_default(|member| member.after.clone()));
+        before.into_iter().filter_map(member).flat_map(|member| &member.words).copied().collect()
     }
 
     fn topology(&self) -> &'static Topology {
@@ -375,8 +334,7 @@ impl BuiltStages for Mutex<Registry> {
 fn describe(graph: &mut Graph, stage: StageId, writes: bool, workers: usize) {
     graph.place(stage);
     graph.set_workers(stage, workers);
-    let access = if writes { Access::write(Target::Event) } else { Access::read(Target::Event) };
-    graph.add_access(stage, access);
+    graph.add_access(stage, if writes { Access::write(Target::Event) } else { Access::read(Target::Event) });
 }
 
 impl fmt::Debug for Registry {

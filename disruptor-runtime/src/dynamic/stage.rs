@@ -4,7 +4,7 @@ use std::fmt;
 use std::hash::Hash;
 
 use super::erased::{AnyPolicy, AnyWait, Boxed};
-use super::pool::{Key, Share};
+use super::pool::Share;
 use crate::poller::OnDrop;
 use crate::stage::{ByMut, ByRef, HandleMut, Handler, OnError, given, made, pointed};
 use crate::sync::Arc;
@@ -127,7 +127,7 @@ impl<E: 'static> Stage<E> {
     /// keep it cheap. The workers must only read the events.
     pub fn by_key<K: Hash>(mut self, key: impl Fn(&E) -> K + Send + Sync + 'static) -> Self {
         if let Role::Pool(_, share) = &mut self.role {
-            *share = Share::Key(Key(Arc::new(move |event| crate::stage::hash(&key(event)))));
+            *share = Share::Key(Arc::new(move |event| crate::stage::hash(&key(event))));
         }
         self
     }

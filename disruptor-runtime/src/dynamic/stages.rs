@@ -150,7 +150,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         let _entering = self.enter()?;
         let (joined, from) = self.join(after, &stage)?;
         // The code below runs the user's code, which may panic.
-        let joining = Joining::new(&self.memory, &joined);
+        let joining = Joining { memory: &self.memory, joined: &joined };
         let mut plan = Launch::new(Arc::clone(&self.memory));
         let handlers = launch(&mut plan, stage, &joined, &wait);
         let control = &self.memory.cold().control;
@@ -162,7 +162,8 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
             control.keep_thread(joined.id, thread.spawn(body)?);
             Ok(())
         })?;
-        joining.started();
+        // The threads have started, so the stage stays.
+        std::mem::forget(joining);
         if let Some(member) = self.memory.registry().member(joined.id) {
             (member.handlers, member.state) = (handlers, State::Live);
         }
@@ -212,8 +213,11 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         if !registry.started {
             return Err(AddError::NotRunning);
         }
-        let joined = registry.join(&[new_stage(stage, &after)], &[]).map_err(AddError::Refused)?;
-        let Some(joined) = joined.into_iter().next() else { unreachable!("one stage was added") };
+        let joined = registry
+            .join(&[new_stage(stage, &after)], &[])
+            .map_err(AddError::Refused)?
+            .pop()
+            .expect("one stage was added");
         // Keep the new stage's upstream stages as gates too. They may be behind the sequence at which the new
         // stage starts, so the new gate alone wouldn't protect their events.
         let from = self.memory.add_gates(&joined.words, &joined.words);
@@ -251,9 +255,9 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
             drop(registry);
             return Err(control.closed().into());
         }
-        let Some((mut member, words)) = registry.leave(id) else {
+        let Some((member, words)) = registry.leave(id) else {
             // Another thread has removed the stage in the meantime.
-            let known = registry.members().iter().map(|member| member.name).collect();
+            let known = registry.members.iter().map(|member| member.name).collect();
             return Err(RemoveError::Unknown { name: name.to_owned(), known });
         };
         self.memory.reuse(&mut registry, words);
@@ -265,7 +269,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
             // which could take longer than the timeout.
             threads.into_iter().for_each(|thread| drop(thread.join()));
         }
-        Ok(Handlers::of(&mut member))
+        Ok(Handlers::of(&mut [member]))
     }
 
     /// Tells a stage to end after its current batch.
@@ -275,9 +279,10 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
             drop(registry);
             return Err(self.memory.cold().control.closed().into());
         }
-        let member = registry.named(name).filter(|member| member.state != State::Starting);
-        let Some(member) = member else {
-            let known = registry.members().iter().map(|member| member.name).collect();
+        let Some(member) =
+            registry.members.iter().find(|member| member.name == name && member.state != State::Starting)
+        else {
+            let known = registry.members.iter().map(|member| member.name).collect();
             return Err(RemoveError::Unknown { name: name.to_owned(), known });
         };
         let (id, stage, words) = (member.id, member.name, member.words.clone());
@@ -285,13 +290,18 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> Stages<E, P> {
         if member.poller {
             return Err(RemoveError::Poller { stage });
         }
-        let by = registry.followers(id);
+        let by: Vec<_> = registry
+            .members
+            .iter()
+            .filter(|other| other.after.contains(&id))
+            .map(|other| other.name)
+            .collect();
         if !by.is_empty() {
             return Err(RemoveError::WaitedOn { stage, by });
         }
         // At least one other stage must remain. Stages that are still starting don't count, because they may
         // fail to start. Removing a stage that is already being removed is always allowed.
-        let mut others = registry.members().iter().filter(|member| member.id != id);
+        let mut others = registry.members.iter().filter(|member| member.id != id);
         if !leaves && !others.any(|other| other.state == State::Live) {
             return Err(RemoveError::Last { stage });
         }
@@ -358,7 +368,7 @@ impl<E: Send + Sync, P: Publication> Dynamic<E, P> {
             self.local(word).withheld.clear();
             self.local(word).latency.clear();
         }
-        registry.free(words);
+        registry.free.extend(words);
     }
 }
 

@@ -36,11 +36,7 @@ impl<E: Send + Sync + 'static, P: Publication + 'static> DynamicProducer<E, P> {
     /// # Errors
     /// [`NoWakeUps`], which contains the unchanged producer.
     pub fn for_tasks(self) -> Result<TaskProducer<E, P>, NoWakeUps<E, P>> {
-        if self.memory().wakes() {
-            Ok(self.with_wait(WakingWait::new))
-        } else {
-            Err(NoWakeUps { producer: self })
-        }
+        if self.memory().wakes() { Ok(self.with_wait(WakingWait)) } else { Err(NoWakeUps { producer: self }) }
     }
 }
 

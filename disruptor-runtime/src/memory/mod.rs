@@ -32,7 +32,6 @@ use crate::reports::Report;
 use crate::segment::{News, Segment};
 use crate::signal::{Parking, Signal, Waiting};
 use crate::stack::with_room_for;
-use crate::stage_list::StageList;
 use crate::sync::{Arc, AtomicBool, AtomicI64, Mark, OnceLock, Ordering, Tally, UnsafeCell, Weak};
 use crate::type_tokens::Ring;
 
@@ -294,7 +293,7 @@ impl<E, P: Publication, const N: usize, const S: usize> RingMemory<E, P, N, S> {
                 });
             }
             (&raw mut (*place).cold).write(Cold {
-                control: Control::new(StageList::Declared(topology)),
+                control: Control::new(Arc::new(topology)),
                 published: Parking::new(segment.clone()),
                 segment,
             });

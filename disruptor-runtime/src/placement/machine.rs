@@ -57,7 +57,7 @@ impl Machine {
         let nodes = nodes(sys);
         for core in &mut machine.cores {
             let directory = sys.join(format!("devices/system/cpu/cpu{}", core.id));
-            let lowest = |file: &Path| list(file).and_then(|cores| cores.into_iter().min());
+            let lowest = |file: &Path| list(file)?.into_iter().min();
             // Try the newer file name first, because the older name is deprecated.
             core.physical = lowest(&directory.join("topology/core_cpus_list"))
                 .or_else(|| lowest(&directory.join("topology/thread_siblings_list")))
@@ -101,7 +101,7 @@ fn last_cache(core: &Path) -> Option<Vec<usize>> {
 /// Returns the node of each core that belongs to one.
 fn nodes(sys: &Path) -> HashMap<usize, usize> {
     let mut nodes = HashMap::new();
-    for entry in fs::read_dir(sys.join("devices/system/node")).into_iter().flatten().filter_map(Result::ok) {
+    for entry in fs::read_dir(sys.join("devices/system/node")).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let node = name.to_str().and_then(|name| name.strip_prefix("node")?.parse::<usize>().ok());
         if let (Some(node), Some(cores)) = (node, list(&entry.path().join("cpulist"))) {

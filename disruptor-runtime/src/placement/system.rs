@@ -97,6 +97,7 @@ mod linux {
         Some((0..MAX_CORES).filter(|core| unsafe { libc::CPU_ISSET(*core, &set) }).collect())
     }
 
+    /// Restricts the calling thread to these cores. Returns false if the OS refuses.
     pub(crate) fn set_mask(cores: &[usize]) -> bool {
         let mut set = zeroed();
         for core in cores.iter().filter(|core| **core < MAX_CORES) {
@@ -107,15 +108,18 @@ mod linux {
         unsafe { libc::sched_setaffinity(0, size_of_val(&set), &raw const set) == 0 }
     }
 
+    /// Returns the core that the calling thread runs on at the moment.
     pub(crate) fn current_core() -> Option<usize> {
         // SAFETY: this call only returns a number.
         usize::try_from(unsafe { libc::sched_getcpu() }).ok()
     }
 
+    /// Gives the calling thread a real-time priority (`SCHED_FIFO`).
     pub(crate) fn make_real_time(priority: u8) -> io::Result<()> {
         schedule(libc::SCHED_FIFO, priority)
     }
 
+    /// Returns true if the calling thread has a real-time priority.
     pub(crate) fn is_real_time() -> bool {
         // SAFETY: the call takes and returns numbers, and 0 means the calling thread. It is made directly,
         // because musl's wrapper is a stub.
@@ -123,6 +127,7 @@ mod linux {
         matches!(policy as libc::c_int & !libc::SCHED_RESET_ON_FORK, libc::SCHED_FIFO | libc::SCHED_RR)
     }
 
+    /// Takes a real-time priority away from the calling thread.
     pub(crate) fn make_ordinary() {
         // A thread may always give up its priority. If the OS refuses all the same, the thread keeps it.
         let _ = schedule(libc::SCHED_OTHER, 0);
@@ -173,6 +178,8 @@ use linux as here;
 #[cfg(not(target_os = "linux"))]
 use other as here;
 
+pub(crate) use here::{current_core, is_real_time, make_ordinary, make_real_time, set_mask};
+
 /// Returns the cores that the calling thread may use.
 pub(crate) fn mask() -> Option<Vec<usize>> {
     here::mask(0)
@@ -181,31 +188,6 @@ pub(crate) fn mask() -> Option<Vec<usize>> {
 /// Returns the cores that the main thread may use. Its id is that of the process.
 pub(crate) fn main_mask() -> Option<Vec<usize>> {
     here::mask(std::process::id())
-}
-
-/// Returns true if the calling thread has a real-time priority.
-pub(crate) fn is_real_time() -> bool {
-    here::is_real_time()
-}
-
-/// Takes a real-time priority away from the calling thread.
-pub(crate) fn make_ordinary() {
-    here::make_ordinary();
-}
-
-/// Restricts the calling thread to these cores. Returns false if the OS refuses.
-pub(crate) fn set_mask(cores: &[usize]) -> bool {
-    here::set_mask(cores)
-}
-
-/// Returns the core that the calling thread runs on at the moment.
-pub(crate) fn current_core() -> Option<usize> {
-    here::current_core()
-}
-
-/// Gives the calling thread a real-time priority (`SCHED_FIFO`).
-pub(crate) fn make_real_time(priority: u8) -> io::Result<()> {
-    here::make_real_time(priority)
 }
 
 #[cfg(test)]

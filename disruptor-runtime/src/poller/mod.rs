@@ -27,7 +27,7 @@ pub use view::{View, WholeEvent};
 
 use crate::Sequence;
 use crate::barrier::Barrier;
-use crate::control::State;
+use crate::control::{EndCause, State};
 use crate::error::{Closed, Why};
 use crate::failure::BoxError;
 use crate::memory::Memory;
@@ -431,7 +431,7 @@ impl<M: Memory, B: Barrier<M>, W, V> Drop for Poller<M, B, W, V> {
         let (memory, end) = (&*self.memory, self.place.next | self.place.gap_flag_at_end());
         match self.on_drop {
             OnDrop::End => {
-                memory.cold().control.leave(self.name());
+                memory.cold().control.end_by(EndCause::Poller(self.name()));
                 memory.close();
                 memory.end_stage(self.word, end);
             }

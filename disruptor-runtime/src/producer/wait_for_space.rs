@@ -7,7 +7,7 @@ use super::write::{abort, closed};
 use super::{Producer, ProducerTypes, SlowPath};
 use crate::Sequence;
 use crate::barrier::Barrier;
-use crate::control::State;
+use crate::control::{EndCause, State};
 use crate::error::{Closed, TooLarge, TryPublishError};
 use crate::lap::Lap;
 use crate::memory::{AnyMemory, Memory};
@@ -190,7 +190,7 @@ impl<Types: ProducerTypes> SlowPath<'_, Types> {
     fn is_beyond_the_last(&self, claim: Sequence, count: usize) -> bool {
         let is_beyond = claim + count as i64 > LAST;
         if is_beyond {
-            self.memory.cold().control.use_up();
+            self.memory.cold().control.end_by(EndCause::NoSequence);
             self.memory.close();
         }
         is_beyond

@@ -25,30 +25,16 @@ struct Burst {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+pub(super) enum Kind {
     Skipped,
     Withheld,
     Rewound,
 }
 
 impl Bursts {
-    /// Counts an error that causes events to be skipped. If the error must be reported, returns how many
-    /// events were skipped since the last report.
-    pub(super) fn skipped(&self, stage: &'static str, events: usize) -> Option<u64> {
-        self.count(stage, Kind::Skipped, events as u64, Instant::now())
-    }
-
-    /// Like `skipped`, for events that are withheld.
-    pub(super) fn withheld(&self, stage: &'static str, events: usize) -> Option<u64> {
-        self.count(stage, Kind::Withheld, events as u64, Instant::now())
-    }
-
-    /// Like `skipped`, for a batch that is retried. Returns the number of batches.
-    pub(super) fn rewound(&self, stage: &'static str) -> Option<u64> {
-        self.count(stage, Kind::Rewound, 1, Instant::now())
-    }
-
-    fn count(&self, stage: &'static str, kind: Kind, amount: u64, now: Instant) -> Option<u64> {
+    /// Counts an error that concerns `amount` events or batches. If the error must be reported, returns their
+    /// number since the last report.
+    pub(super) fn count(&self, stage: &'static str, kind: Kind, amount: u64, now: Instant) -> Option<u64> {
         let mut bursts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         bursts.retain(|burst| now.saturating_duration_since(burst.last) < QUIET_PERIOD);
         let known = bursts.iter().position(|burst| (burst.stage, burst.kind) == (stage, kind));

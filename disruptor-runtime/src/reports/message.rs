@@ -5,10 +5,9 @@ use std::time::Duration;
 use tracing::dispatcher::{WeakDispatch, with_default};
 
 use crate::Sequence;
-use crate::failure::Failure;
-use crate::failure::Fault;
+use crate::failure::{Failure, Fault};
 use crate::panics::quietly;
-use crate::run_plan::RunPlan;
+
 use crate::snapshot::FailureSnapshot;
 
 /// A report with copies of all its data, so that it keeps nothing of the pipeline alive.
@@ -41,7 +40,7 @@ pub(super) struct StageError {
 }
 
 impl StageError {
-    fn of(fault: &Fault<'_>) -> Self {
+    pub(super) fn of(fault: &Fault<'_>) -> Self {
         let text = quietly(|| fault.error.to_string())
             .unwrap_or_else(|| "an error whose text could not be read".into());
         Self { stage: fault.stage, sequence: fault.sequence, text }
@@ -49,32 +48,14 @@ impl StageError {
 }
 
 impl Content {
-    pub(super) fn started(plan: &RunPlan) -> Self {
-        let warnings = plan.warnings.iter().map(ToString::to_string).collect();
-        Self::Started { threads: plan.threads.len(), ring: plan.ring, warnings }
-    }
-
     pub(super) fn failed(failure: &Failure) -> Self {
-        let known = || FailureSnapshot::of(failure);
-        Self::Failed(quietly(known).unwrap_or_else(|| FailureSnapshot {
+        Self::Failed(quietly(|| FailureSnapshot::of(failure)).unwrap_or_else(|| FailureSnapshot {
             stage: failure.stage().to_owned(),
             sequence: failure.sequence(),
             thread: failure.thread().to_owned(),
             panic: failure.is_panic(),
             cause: "an error whose text could not be read".to_owned(),
         }))
-    }
-
-    pub(super) fn skipped(fault: &Fault<'_>, events: u64) -> Self {
-        Self::Skipped { error: StageError::of(fault), events }
-    }
-
-    pub(super) fn withheld(fault: &Fault<'_>, events: u64) -> Self {
-        Self::Withheld { error: StageError::of(fault), events }
-    }
-
-    pub(super) fn rewound(fault: &Fault<'_>, times: u64, pause: Duration) -> Self {
-        Self::Rewound { error: StageError::of(fault), times, tries: fault.tries, pause }
     }
 }
 

@@ -14,12 +14,11 @@ mod reporter;
 
 use std::time::Duration;
 
-use crate::failure::Failure;
-use crate::failure::Fault;
+use crate::failure::{Failure, Fault};
 use crate::run_plan::RunPlan;
 
 #[cfg(feature = "tracing")]
-use bursts::Bursts;
+use bursts::{Bursts, Kind};
 
 /// An event worth reporting. All of them happen on cold paths.
 #[cfg_attr(not(feature = "tracing"), allow(dead_code))]
@@ -80,21 +79,31 @@ impl Reports {
     /// Queues a report, and doesn't wait for its delivery.
     #[cold]
     pub(crate) fn send(&self, report: Report<'_>) {
-        use message::Content;
+        use message::{Content, StageError};
+
+        let count = |fault: &Fault<'_>, kind, amount: usize| {
+            self.bursts.count(fault.stage, kind, amount as u64, std::time::Instant::now())
+        };
 
         let content = match report {
-            Report::Started(plan) => Content::started(plan),
+            Report::Started(plan) => Content::Started {
+                threads: plan.threads.len(),
+                ring: plan.ring,
+                warnings: plan.warnings.iter().map(ToString::to_string).collect(),
+            },
             Report::Failed(failure) => Content::failed(failure),
-            Report::Skipped(fault, events) => match self.bursts.skipped(fault.stage, events) {
-                Some(events) => Content::skipped(fault, events),
+            Report::Skipped(fault, events) => match count(fault, Kind::Skipped, events) {
+                Some(events) => Content::Skipped { error: StageError::of(fault), events },
                 None => return,
             },
-            Report::Withheld(fault, events) => match self.bursts.withheld(fault.stage, events) {
-                Some(events) => Content::withheld(fault, events),
+            Report::Withheld(fault, events) => match count(fault, Kind::Withheld, events) {
+                Some(events) => Content::Withheld { error: StageError::of(fault), events },
                 None => return,
             },
-            Report::Rewound(fault, pause) => match self.bursts.rewound(fault.stage) {
-                Some(times) => Content::rewound(fault, times, pause),
+            Report::Rewound(fault, pause) => match count(fault, Kind::Rewound, 1) {
+                Some(times) => {
+                    Content::Rewound { error: StageError::of(fault), times, tries: fault.tries, pause }
+                }
                 None => return,
             },
             Report::Dropped(dropped) => Content::Dropped { dropped },

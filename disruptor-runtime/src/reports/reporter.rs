@@ -14,7 +14,8 @@ const MAX_QUEUED_MESSAGES: usize = 1024;
 /// How long [`flush`] waits for a subscriber that delivers nothing.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
-static QUEUE: Mutex<Queue> = Mutex::new(Queue::new());
+static QUEUE: Mutex<Queue> =
+    Mutex::new(Queue { waiting: VecDeque::new(), sent: 0, delivered: 0, lost: 0, reporter: None });
 static CHANGED: Condvar = Condvar::new();
 
 struct Queue {
@@ -28,10 +29,6 @@ struct Queue {
 }
 
 impl Queue {
-    const fn new() -> Self {
-        Self { waiting: VecDeque::new(), sent: 0, delivered: 0, lost: 0, reporter: None }
-    }
-
     fn lock() -> MutexGuard<'static, Self> {
         QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -95,7 +95,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
     pub(crate) fn polls(&self, word: usize, role: Role) -> bool {
         let mut places = self.places.take();
         places.add(word, role, false);
-        let polls = places.polls(&self.memory.cold().control.stage_list, word);
+        let polls = places.polls(&*self.memory.cold().control.stage_list, word);
         self.places.set(places);
         polls
     }
@@ -182,7 +182,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
     fn runs(&mut self, words: &[usize], away: &[usize], wake: Wake, options: &Options) -> bool {
         let places = self.places.get_mut();
         places.add(words[0], Role::Thread(wake), options.sees_withheld);
-        let runs = places.runs(&self.memory.cold().control.stage_list, words, away);
+        let runs = places.runs(&*self.memory.cold().control.stage_list, words, away);
         if !runs {
             // The thread runs in another process. Add a placeholder for it, so that all processes assign the
             // pipeline's cores to the threads in the same way.
@@ -209,7 +209,7 @@ impl<'a, M: Memory, All> Launch<'a, M, All> {
         warnings: &mut Vec<Warning>,
     ) -> Result<Vec<Task<'a>>, SpawnError> {
         let (cold, places) = (self.memory.cold(), self.places.into_inner());
-        places.check(&cold.control.stage_list, cold.segment.is_some())?;
+        places.check(&*cold.control.stage_list, cold.segment.is_some())?;
         let host = self.host.map(|host| Task::of_host(Arc::clone(&self.memory) as _, host, self.guests));
         place(&*self.memory, (self.tasks, host), &places.elsewhere, settings, warnings)
     }
@@ -316,7 +316,7 @@ impl<'a> Task<'a> {
         work: Work<'a>,
     ) -> Self {
         let Options { core, batch, name, .. } = options;
-        let stage_list = &memory.control().stage_list;
+        let stage_list = &*memory.control().stage_list;
         let worker = stage_list.label(words[0]);
         let thread = match (name, stage_list.pipeline()) {
             (Some(name), _) => name,
@@ -384,7 +384,7 @@ impl<'a> Task<'a> {
     }
 
     /// Describes what the thread will run, before its affinity and priority are applied.
-    pub(crate) fn plan(&self, stage_list: &StageList, ring: usize) -> ThreadPlan {
+    pub(crate) fn plan(&self, stage_list: &dyn StageList, ring: usize) -> ThreadPlan {
         ThreadPlan {
             stages: self.words.iter().map(|word| stage_list.label(*word)).collect(),
             thread: self.thread.clone(),
@@ -405,7 +405,7 @@ impl RunPlan {
         huge_bytes: Option<usize>,
         warnings: Vec<Warning>,
     ) -> Self {
-        let (stage_list, ring) = (&memory.control().stage_list, memory.ring());
+        let (stage_list, ring) = (&*memory.control().stage_list, memory.ring());
         let threads = tasks.iter().map(|task| task.plan(stage_list, ring)).collect();
         let stack_size = tasks.first().and_then(|task| task.stack_size);
         Self { pipeline: stage_list.pipeline().to_owned(), ring, huge_bytes, stack_size, threads, warnings }

@@ -75,7 +75,7 @@ impl Places {
 
     /// Returns true if the thread of the stages with these words runs in this process. The words in `away`
     /// belong to stages whose handlers mark them as running elsewhere.
-    pub(crate) fn runs(&mut self, stage_list: &StageList, words: &[usize], away: &[usize]) -> bool {
+    pub(crate) fn runs(&mut self, stage_list: &dyn StageList, words: &[usize], away: &[usize]) -> bool {
         let names = |word: usize| self.wanted.names(stage_list.name_of(word));
         // Ignore the `clear` stage when deciding, because every process has its handler. It runs wherever the
         // other stages of its thread run. If it is alone on its thread, it runs in the producer's process.
@@ -96,7 +96,7 @@ impl Places {
     }
 
     /// Returns true if this process owns the poller with this word.
-    pub(crate) fn polls(&mut self, stage_list: &StageList, word: usize) -> bool {
+    pub(crate) fn polls(&mut self, stage_list: &dyn StageList, word: usize) -> bool {
         let polls = self.wanted.pollers && self.wanted.names(stage_list.name_of(word)) != Some(false);
         if polls {
             self.polled.push(word);
@@ -106,7 +106,7 @@ impl Places {
 
     /// Returns an error if the stages can't be distributed over processes as requested. Without a segment,
     /// all stages must run in this process.
-    pub(crate) fn check(&self, stage_list: &StageList, has_segment: bool) -> Result<(), SpawnError> {
+    pub(crate) fn check(&self, stage_list: &dyn StageList, has_segment: bool) -> Result<(), SpawnError> {
         if !self.split.is_empty() {
             let stages = self.split.iter().map(|word| stage_list.name_of(*word).to_owned()).collect();
             return Err(SpawnError::SplitThread { stages });
