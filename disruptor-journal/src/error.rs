@@ -189,7 +189,7 @@ pub struct Damage {
 }
 
 fn survivor_text(survivor: &Option<(PathBuf, u64)>) -> String {
-    survivor.as_ref().map_or_else(String::new, |(path, offset)| {
+    survivor.as_ref().map_or_default(|(path, offset)| {
         format!(" (a durable frame follows in {} at offset {offset})", path.display())
     })
 }

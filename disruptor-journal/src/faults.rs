@@ -32,8 +32,7 @@ static REACHED: Mutex<Option<HashMap<String, u64>>> = Mutex::new(None);
 ///
 /// A step's name says what is done and when, as in `frame.write.before`.
 pub fn fail(directory: &Path, step: &str, passes: u64, errno: i32) {
-    let rule = Rule { directory: directory.to_owned(), step: step.to_owned(), passes, errno };
-    lock(&RULES).push(rule);
+    lock(&RULES).push(Rule { directory: directory.to_owned(), step: step.to_owned(), passes, errno });
 }
 
 /// Removes all faults of this directory.
@@ -69,10 +68,7 @@ pub(crate) fn reached(path: &Path, what: &'static str, when: &'static str) -> io
     }
     for rule in lock(&RULES).iter_mut().filter(|rule| path.starts_with(&rule.directory) && rule.step == step)
     {
-        match rule.passes.checked_sub(1) {
-            Some(left) => rule.passes = left,
-            None => return Err(io::Error::from_raw_os_error(rule.errno)),
-        }
+        rule.passes = rule.passes.checked_sub(1).ok_or_else(|| io::Error::from_raw_os_error(rule.errno))?;
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ mod stage;
 mod suspended;
 
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -124,7 +125,7 @@ impl Journal {
     /// Everything below this sequence is on the disk.
     #[must_use]
     pub fn durable(&self) -> Sequence {
-        self.writer.shared().durable()
+        self.writer.shared.durable()
     }
 
     /// Returns the location of the torn tail (an incomplete last write), if one was found when the journal
@@ -137,7 +138,7 @@ impl Journal {
     /// Returns a handle for other threads that read new events as they become durable.
     #[must_use]
     pub fn tail(&self) -> Tail {
-        Tail { location: Location::Open(self.directory.clone()), shared: Arc::clone(self.writer.shared()) }
+        Tail { location: Location::Open(self.directory.clone()), shared: Arc::clone(&self.writer.shared) }
     }
 
     /// Returns a handle to the snapshots, for any thread.
@@ -145,8 +146,8 @@ impl Journal {
     /// # Errors
     /// [`Error::Helper`] if the journal is closed.
     pub fn snapshots(&self) -> Result<Snapshots, Error> {
-        let (directory, shared) = (self.directory.clone(), Arc::clone(self.writer.shared()));
-        Ok(Snapshots::of_writer(directory, self.journal, shared, self.writer.helper().handle()?))
+        let (directory, shared) = (self.directory.clone(), Arc::clone(&self.writer.shared));
+        Ok(Snapshots::of_writer(directory, self.journal, shared, self.writer.helper.handle()?))
     }
 
     /// Prepares a replay that starts at this sequence. The events are replayed into the pipeline whose first
@@ -177,7 +178,7 @@ impl Journal {
     /// Reads the events that the journal had when it was opened. Retention keeps these events until the
     /// replay ends.
     fn replay(&self, from: Sequence) -> Result<Replay, Error> {
-        Replay::new(&self.history, from, self.opened, Some(Arc::clone(self.writer.shared())))
+        Replay::new(&self.history, from, self.opened, Some(Arc::clone(&self.writer.shared)))
     }
 
     /// Removes the events that [`Retention::Age`] or [`Retention::Size`] no longer keeps, even if nothing
@@ -197,18 +198,18 @@ impl Journal {
         let events = self.writer.segment_events();
         let is_inherited = std::mem::take(&mut self.has_inherited_segment);
         let keeps_disk_full = || {
-            events.end <= self.writer.shared().kept_from()
+            events.end <= self.writer.shared.kept_from()
                 && SegmentFactory::new(&self.options, &self.directory, self.journal).is_disk_full()
         };
         // Only a sealed segment can be removed.
-        let must_go = self.options.retention.is_exceeded_by(self.writer.segment_bytes())
+        let must_go = self.options.retention.is_exceeded_by(self.writer.segment.size)
             && (is_inherited || keeps_disk_full());
         let now = Now::read().latest();
-        let last_written = self.expiry.as_mut().and_then(|it| it.is_due(events, now));
-        let last_written = last_written.or(must_go.then_some(now));
+        let last_written =
+            self.expiry.as_mut().and_then(|it| it.is_due(events, now)).or(must_go.then_some(now));
         self.writer.expire(last_written).map_err(|error| self.fails(error))?;
         // The caller decides by what is expirable now.
-        if self.options.defers_retention { self.writer.helper().wait() } else { Ok(()) }
+        if self.options.defers_retention { self.writer.helper.wait() } else { Ok(()) }
     }
 
     /// Whether a replica, which [defers its retention](Options::defer_retention), should accept no new
@@ -435,7 +436,7 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
         // The directory's creator may not have synced the parent directory. Ignore errors, because we may
         // lack permission to sync it.
         let _ = sync_parent(directory.path());
-        factory.journal = random();
+        factory.journal = RandomState::new().hash_one((std::process::id(), SystemTime::now()));
         if options.first_sequence > 0 {
             Listing::of(directory)?.mark_expired(directory, options.first_sequence);
         }
@@ -446,9 +447,9 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
         storage::sync_directory(directory, "recovered")?;
         recover::survey_to_write(directory, options.check)?
     };
-    survey.begin_with(options.first_sequence);
+    // A journal has no frame if its writer was killed right after creating it.
+    let next = *survey.chain.next.get_or_insert(options.first_sequence);
     factory.journal = survey.journal;
-    let next = survey.chain.next();
     let prepared = cut(&survey, directory, &factory)?;
     let (last, before) = survey.segments.split_last().expect("a survey has a segment");
     let first = if last.end > last.first { last.first } else { next };
@@ -468,7 +469,7 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
         first,
         next,
     };
-    let shared = Arc::new(Shared::new(if before.is_empty() { first } else { before[0].first }, next));
+    let shared = Arc::new(Shared::new(before.first().map_or(first, |oldest| oldest.first), next));
     shared.keep_from(options.keep_from);
     let locked = Locked { options, lock, journal: survey.journal, shared, start, expiry };
     Ok(Recovered {
@@ -482,7 +483,7 @@ fn recover(options: Options, directory: &Path) -> Result<Recovered, Error> {
 impl Recovered {
     fn open(self) -> Result<Journal, Error> {
         let mut journal = self.locked.open(self.directory, self.segments)?;
-        progress::write_oldest(&journal.directory, journal.journal, journal.writer.shared().oldest());
+        progress::write_oldest(&journal.directory, journal.journal, journal.writer.shared.oldest());
         journal.opened = journal.next_sequence();
         (journal.torn, journal.history) = (self.survey.torn, self.survey.segments);
         Ok(journal)
@@ -495,8 +496,8 @@ impl Locked {
         let Self { options, lock, journal, shared, start, expiry } = self;
         let Segments { full, current, prepared } = segments;
         // This comes before the helper, which uses the same temporary name as a file that is unshared.
-        let progress = options.publishes_progress.then(|| ProgressFile::open(&directory, journal));
-        let progress = progress.transpose()?;
+        let progress =
+            options.publishes_progress.then(|| ProgressFile::open(&directory, journal)).transpose()?;
         let factory = SegmentFactory::new(&options, &directory, journal);
         let helper = Helper::start(&options, factory, &shared, &current, full, prepared)?;
 
@@ -505,7 +506,7 @@ impl Locked {
         writer.newest = expiry.as_ref().and_then(|it| it.newest);
         writer.mark(Kind::Opened, last_written)?;
         // Before its first mark, a new journal has no frame with the sequence that the file would record.
-        writer.shared().set_progress(progress);
+        writer.shared.set_progress(progress);
         Ok(Journal {
             writer: writer.into(),
             directory,
@@ -584,10 +585,4 @@ fn cut(survey: &Survey, directory: &Directory, factory: &SegmentFactory) -> Resu
         Some(beyond) if keeps_first && beyond.is_blank => factory.prepared(&beyond.path, &beyond.head),
         _ => Ok(None),
     }
-}
-
-/// Returns a random number that identifies the journal.
-fn random() -> u64 {
-    use std::hash::{BuildHasher, RandomState};
-    RandomState::new().hash_one((std::process::id(), SystemTime::now()))
 }

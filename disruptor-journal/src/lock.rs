@@ -13,7 +13,7 @@ use rustix::fs::OFlags;
 
 use crate::error::Error;
 use crate::format::names::LOCK;
-use crate::storage::{Directory, Entry};
+use crate::storage::Directory;
 
 /// Holds the lock until it is dropped, or until the process ends.
 #[derive(Debug)]
@@ -41,7 +41,10 @@ impl WriterLock {
             Err(TryLockError::WouldBlock) => return Err(locked(directory)),
             Err(TryLockError::Error(error)) => return Err(Error::io("lock", &path)(error)),
         };
-        let link = link_in(directory);
+        // The lock file's second name includes the directory's inode, so a copy made of hard links ignores
+        // the name that it shares with its original.
+        let inode = directory.file().metadata().map_or(0, |metadata| metadata.ino());
+        let link = directory.entry(format!(".{LOCK}-{inode}"));
         let linked = link.open(OFlags::WRONLY).ok();
         let is_linked_to = |lock: &Self| linked.as_ref().is_some_and(|file| is_same(file, &lock.file));
         let is_current = is_linked_to(&lock);
@@ -90,12 +93,6 @@ impl WriterLock {
             let _ = file.unlock();
         }
     }
-}
-
-/// Returns the lock file's second name. It includes the directory's inode, so a copy made of hard links
-/// ignores the name that it shares with its original.
-fn link_in(directory: &Directory) -> Entry {
-    directory.entry(format!(".{LOCK}-{}", directory.file().metadata().map_or(0, |metadata| metadata.ino())))
 }
 
 fn is_same(first: &File, second: &File) -> bool {

@@ -36,7 +36,8 @@ pub(crate) struct Shared {
     scanned: Mutex<(u64, Index)>,
     /// Publishes the durable position to other processes. `None` while the journal is suspended.
     progress: Mutex<Option<ProgressFile>>,
-    saving: Mutex<()>,
+    /// Lets one thread at a time save a snapshot. Two snapshots of one sequence have the same file.
+    pub(crate) saving: Mutex<()>,
 }
 
 impl Shared {
@@ -55,11 +56,6 @@ impl Shared {
     pub(crate) fn set_progress(&self, progress: Option<ProgressFile>) {
         let mut own = lock(&self.progress);
         *own = progress.inspect(|progress| progress.write(self.durable()));
-    }
-
-    /// Lets one thread at a time save a snapshot. Two snapshots of one sequence have the same file.
-    pub(crate) fn lock_snapshots(&self) -> std::sync::MutexGuard<'_, ()> {
-        lock(&self.saving)
     }
 
     pub(crate) fn written(&self) -> Sequence {

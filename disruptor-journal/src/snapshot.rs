@@ -11,6 +11,7 @@ use crate::format::snapshot;
 use crate::recover::Listing;
 use crate::shared::Shared;
 use crate::storage::{self, Directory, Entry};
+use crate::sync::lock;
 use crate::writer::HelperHandle;
 
 /// The snapshots of a journal. Clone it and send it to the thread that owns the state, such as the last
@@ -74,7 +75,7 @@ impl Snapshots {
             return Err(Error::io("save", &path)(std::io::Error::other(reason)));
         }
         let unfinished = path.beside(format!("{}.unfinished", Name::Snapshot(sequence as u64)));
-        let _saving = shared.lock_snapshots();
+        let _saving = lock(&shared.saving);
         let file = storage::create(&unfinished, "snapshot")?;
         let bytes = snapshot::to_bytes(self.journal, sequence, state);
         let written = storage::write_at(&file, &unfinished, "snapshot", &bytes, 0)
@@ -110,8 +111,7 @@ impl Snapshots {
     /// [`Error::Io`] if there is none, [`Error::Damaged`] if it is not intact.
     pub fn load(&self, sequence: Sequence) -> Result<Snapshot, Error> {
         let path = Name::Snapshot(u64::try_from(sequence).unwrap_or(u64::MAX)).within(&self.directory);
-        let state = read(&path, self.journal, sequence)?;
-        Ok(Snapshot { sequence, state })
+        Ok(Snapshot { sequence, state: read(&path, self.journal, sequence)? })
     }
 }
 

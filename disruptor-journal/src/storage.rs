@@ -78,7 +78,7 @@ pub(crate) fn write_to(
             crate::faults::reached(path, what, "write.half")?;
         }
         #[cfg(feature = "faults")]
-        let change = disruptor_crash::disk::writing(file, offset, bytes.len() as u64)?;
+        let change = disk::writing(file, offset, bytes.len() as u64)?;
         match direct {
             Some(direct) => direct.write_all_at(file, bytes, offset)?,
             None => file.write_all_at(bytes, offset)?,
@@ -96,14 +96,12 @@ pub(crate) fn allocate(file: &File, path: &Path, range: Range<u64>) -> Result<bo
     use rustix::io::{Errno, retry_on_intr};
 
     let (flags, length) = (rustix::fs::FallocateFlags::empty(), range.end - range.start);
-    match cfg!(target_os = "linux") {
-        false => Ok(false),
-        true => match retry_on_intr(|| rustix::fs::fallocate(file, flags, range.start, length)) {
-            Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(false),
-            allocated => {
-                allocated.map(|()| true).map_err(|it| Error::io("allocate space in", path)(it.into()))
-            }
-        },
+    if !cfg!(target_os = "linux") {
+        return Ok(false);
+    }
+    match retry_on_intr(|| rustix::fs::fallocate(file, flags, range.start, length)) {
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(false),
+        allocated => allocated.map(|()| true).map_err(|it| Error::io("allocate space in", path)(it.into())),
     }
 }
 
@@ -126,7 +124,7 @@ pub(crate) fn sync(file: &File, path: &Path, what: &'static str) -> Result<(), E
 pub(crate) fn read_directly(file: &File, directly: bool) {
     #[cfg(any(target_os = "linux", target_os = "android"))]
     {
-        let flags = if directly { rustix::fs::OFlags::DIRECT } else { rustix::fs::OFlags::empty() };
+        let flags = if directly { OFlags::DIRECT } else { OFlags::empty() };
         // A file system without direct reads rejects or ignores the flag.
         let _ = rustix::fs::fcntl_setfl(file, flags);
     }

@@ -125,8 +125,7 @@ impl Harness {
         let mut report = Report::default();
         for (step, count) in self.steps()? {
             for pass in (1..=count).step_by(count.div_ceil(self.passes) as usize) {
-                let kill = Kill { step: step.clone(), pass };
-                self.kill(kill, Forget::All, &mut check, &mut report)?;
+                self.kill(Kill { step: step.clone(), pass }, Forget::All, &mut check, &mut report)?;
             }
         }
         Ok(report)
@@ -162,7 +161,7 @@ impl Harness {
         check: &mut impl FnMut(&Run) -> Result<(), String>,
         report: &mut Report,
     ) -> Result<(), Error> {
-        let scratch = Scratch::new(&self.base)?;
+        let mut scratch = Scratch::new(&self.base)?;
         let (status, mut session) = self.run(&scratch, Some(&kill))?;
         if status.signal() != Some(rustix::process::Signal::KILL.as_raw()) {
             if !status.success() {
@@ -176,7 +175,8 @@ impl Harness {
         report.kills += 1;
         check(&run).map_err(|reason| {
             let files = if std::env::var_os(KEEP).is_some() {
-                format!("its files are in {}", scratch.keep().display())
+                scratch.keeps = true;
+                format!("its files are in {}", scratch.root.display())
             } else {
                 format!("{KEEP}=1 keeps its files")
             };
@@ -238,7 +238,7 @@ struct Scratch {
     root: PathBuf,
     work: PathBuf,
     report: PathBuf,
-    keeps: std::cell::Cell<bool>,
+    keeps: bool,
 }
 
 impl Scratch {
@@ -250,13 +250,7 @@ impl Scratch {
         let root = base.join(format!("disruptor-crash-{}-{number}", std::process::id()));
         let (work, report) = (root.join("work"), root.join("report"));
         fs::create_dir_all(&work).map_err(Error::io("create", &work))?;
-        Ok(Self { root, work, report, keeps: false.into() })
-    }
-
-    /// Leaves the directories in place for inspection.
-    fn keep(&self) -> &Path {
-        self.keeps.set(true);
-        &self.root
+        Ok(Self { root, work, report, keeps: false })
     }
 
     /// Returns the number of bytes that the program has reported, which grows while it makes progress.
@@ -278,7 +272,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        if !self.keeps.get() {
+        if !self.keeps {
             // An error only leaves files in the temporary directory.
             let _ = fs::remove_dir_all(&self.root);
         }

@@ -64,11 +64,10 @@ impl Session {
             file.read_to_end(&mut text)
         });
         match read {
-            Ok(_) => {}
             // It has reported nothing yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(Error::io("read", &self.told)(error)),
-        }
+            read => read.map_err(Error::io("read", &self.told))?,
+        };
         // The last line may still be being written.
         text.truncate(text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1));
         self.read += text.len() as u64;

@@ -38,8 +38,7 @@ pub(super) fn import(directory: &Path, file: impl Read) -> io::Result<(u64, u64)
         let into = match &mut journal {
             Some(journal) => journal,
             None => {
-                let opened = Options::new().first_sequence(sequence).open(directory).map_err(io_error)?;
-                journal.insert(opened)
+                journal.insert(Options::new().first_sequence(sequence).open(directory).map_err(io_error)?)
             }
         };
         let next = into.next_sequence() + Sequence::from(last.is_some());

@@ -134,7 +134,7 @@ impl Command {
                 let bar = bar(&directory);
                 let verified = tools::verify(&directory, |bytes| bar.inc(bytes));
                 bar.finish_and_clear();
-                print::verified(verified, settings, out)
+                print::verified(verified.map_err(io_error)?, settings, out)
             }
             Self::Dump { directory, from, to, json: false } if !settings.json => {
                 print::events(&directory, from, to, settings, out)
@@ -210,8 +210,7 @@ fn follow(
     let from = match from {
         Some(from) => from,
         None => {
-            let contents = tools::list(directory, |_| {}).map_err(io_error)?;
-            contents.segments.last().map_or(0, |segment| segment.end)
+            tools::list(directory, |_| {}).map_err(io_error)?.segments.last().map_or(0, |segment| segment.end)
         }
     };
     let mut follow = Follow::open(directory, from).map_err(io_error)?;
@@ -237,11 +236,10 @@ fn truncate(directory: &Path, to: Option<Sequence>, yes: bool, out: &mut dyn Wri
     }
     writeln!(
         out,
-        "the journal would end with sequence {} ({} at offset {offset}); {} readable events would be \
+        "the journal would end with sequence {} ({} at offset {offset}); {events} readable events would be \
          removed",
         plan.end(),
-        path.display(),
-        events
+        path.display()
     )?;
     if let Some(damage) = plan.damage() {
         // The segments' names sort by age.
@@ -273,12 +271,9 @@ fn truncate(directory: &Path, to: Option<Sequence>, yes: bool, out: &mut dyn Wri
 
 /// Returns a progress bar for all segments of a journal. It is shown only on a terminal.
 fn bar(directory: &Path) -> ProgressBar {
-    let bytes = std::fs::read_dir(directory).map_or(0, |entries| {
-        let files = entries.filter_map(Result::ok).map(|entry| entry.path());
-        let segments = files.filter(|path| path.extension().is_some_and(|extension| extension == "segment"));
-        segments.filter_map(|path| path.metadata().ok()).map(|metadata| metadata.len()).sum()
-    });
-    bar_of(bytes)
+    let files = std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    let segments = files.filter(|path| path.extension().is_some_and(|extension| extension == "segment"));
+    bar_of(segments.filter_map(|path| Some(path.metadata().ok()?.len())).sum())
 }
 
 /// Returns a progress bar for this number of bytes. It is shown only on a terminal.

@@ -7,8 +7,8 @@ use disruptor_runtime::Sequence;
 use serde_json::json;
 
 use super::{Settings, io_error, report};
-use crate::error::Error;
-use crate::format::frame::Kind;
+
+use crate::format::frame::{Frame, Kind};
 use crate::replay::{Event, Reader};
 use crate::tools::{self, Contents, Verified};
 
@@ -63,15 +63,13 @@ pub(super) fn frames(directory: &Path, settings: &Settings, out: &mut dyn Write)
         if written.is_err() {
             return;
         }
-        let (name, what) = (
-            name(path),
-            match frame.kind {
-                Kind::Events => format!("{} events, {} bytes", frame.count, frame.length),
-                Kind::Opened => "opened".to_owned(),
-                Kind::Closed => "closed".to_owned(),
-            },
-        );
-        let (epoch, first, durable) = (frame.epoch, frame.first, frame.durable);
+        let name = name(path);
+        let what = match frame.kind {
+            Kind::Events => format!("{} events, {} bytes", frame.count, frame.length),
+            Kind::Opened => "opened".to_owned(),
+            Kind::Closed => "closed".to_owned(),
+        };
+        let Frame { epoch, first, durable, .. } = frame;
         written = if settings.json {
             let line = json!({
                 "file": name, "offset": at, "epoch": epoch, "sequence": first, "durable": durable, "frame": what,
@@ -88,12 +86,8 @@ pub(super) fn frames(directory: &Path, settings: &Settings, out: &mut dyn Write)
     report(damage.map_err(io_error)?.as_ref(), out)
 }
 
-pub(super) fn verified(
-    verified: Result<Verified, Error>,
-    settings: &Settings,
-    out: &mut dyn Write,
-) -> io::Result<bool> {
-    let Verified { segments, frames, events, snapshots, torn } = verified.map_err(io_error)?;
+pub(super) fn verified(verified: Verified, settings: &Settings, out: &mut dyn Write) -> io::Result<bool> {
+    let Verified { segments, frames, events, snapshots, torn } = verified;
     if settings.json {
         let torn = torn.map(|torn| torn.bytes);
         let all = json!({
@@ -119,10 +113,9 @@ pub(super) fn events(
 ) -> io::Result<bool> {
     let (reader, damage) = Reader::open_up_to_damage(directory).map_err(io_error)?;
     let mut replay = reader.replay(from.unwrap_or_else(|| reader.first_sequence())).map_err(io_error)?;
-    while let Some(found) = replay.next_event().map_err(io_error)? {
-        if to.is_some_and(|to| found.sequence >= to) {
-            break;
-        }
+    while let Some(found) = replay.next_event().map_err(io_error)?
+        && to.is_none_or(|to| found.sequence < to)
+    {
         event(&found, settings, out)?;
     }
     report(damage.as_ref(), &mut io::stderr())

@@ -7,7 +7,9 @@ use std::fs::{self, File};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+
+use crate::sync::lock;
 
 /// The unit in which the kernel writes and loses data.
 const PAGE: u64 = 4096;
@@ -32,12 +34,12 @@ static DISKS: Mutex<Vec<Disk>> = Mutex::new(Vec::new());
 /// Puts the files of this directory on a simulated disk that keeps only what was synced, until the process
 /// exits.
 pub fn disk(directory: &Path) {
-    disks().push(Disk { directory: directory.to_owned(), pages: HashMap::new() });
+    lock(&DISKS).push(Disk { directory: directory.to_owned(), pages: HashMap::new() });
 }
 
 /// Simulates a reboot: the files in this directory revert to their contents on disk.
 pub fn restart(directory: &Path) {
-    for disk in disks().iter_mut().filter(|disk| disk.directory == directory) {
+    for disk in lock(&DISKS).iter_mut().filter(|disk| disk.directory == directory) {
         for entry in fs::read_dir(directory).expect("a directory") {
             let path = entry.expect("an entry").path();
             let inode = fs::metadata(&path).expect("a file").ino();
@@ -50,7 +52,7 @@ pub fn restart(directory: &Path) {
 /// Called before bytes are written. If a failed sync has lost a page, later buffered writes to that page
 /// don't reach the disk either, as on ext4. The page must first be evicted or overwritten with direct I/O.
 pub(crate) fn writes(file: &File, path: &Path, offset: u64, length: usize, is_direct: bool) {
-    for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
+    for disk in lock(&DISKS).iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
         for page in offset / PAGE..(offset + length as u64).div_ceil(PAGE) {
             let on_disk = || {
@@ -66,7 +68,7 @@ pub(crate) fn writes(file: &File, path: &Path, offset: u64, length: usize, is_di
 
 /// Called after a sync of a file has succeeded or failed.
 pub(crate) fn syncs(file: &File, path: &Path, is_done: bool) {
-    for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
+    for disk in lock(&DISKS).iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
         if is_done {
             disk.pages.retain(|(of, _), page| *of != inode || !page.is_dirty);
@@ -79,7 +81,7 @@ pub(crate) fn syncs(file: &File, path: &Path, is_done: bool) {
 
 /// Called after bytes were read with direct I/O, from a page-aligned offset.
 pub(crate) fn reads(file: &File, path: &Path, offset: u64, bytes: &mut [u8]) {
-    for disk in disks().iter().filter(|disk| path.starts_with(&disk.directory)) {
+    for disk in lock(&DISKS).iter().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
         for (shown, number) in bytes.chunks_mut(PAGE as usize).zip(offset / PAGE..) {
             if let Some(page) = disk.pages.get(&(inode, number)).filter(|page| !page.is_dirty) {
@@ -91,7 +93,7 @@ pub(crate) fn reads(file: &File, path: &Path, offset: u64, bytes: &mut [u8]) {
 
 /// Called when the kernel is advised to evict part of a file from the page cache.
 pub(crate) fn drops(file: &File, path: &Path, range: Range<u64>) {
-    for disk in disks().iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
+    for disk in lock(&DISKS).iter_mut().filter(|disk| path.starts_with(&disk.directory)) {
         let inode = file.metadata().expect("it is open").ino();
         disk.show(inode, path, range.start / PAGE * PAGE..range.end, |page| !page.is_dirty);
     }
@@ -108,8 +110,4 @@ impl Disk {
             file.write_all_at(&page.bytes, number * PAGE).expect("written");
         }
     }
-}
-
-fn disks() -> std::sync::MutexGuard<'static, Vec<Disk>> {
-    DISKS.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -38,7 +38,7 @@ impl SegmentFile {
     /// The number of the segment.
     #[must_use]
     pub fn number(&self) -> u64 {
-        self.0.head().id
+        self.0.head.id
     }
 
     /// Fills the buffer with the bytes at this offset.
@@ -46,7 +46,7 @@ impl SegmentFile {
     /// # Errors
     /// [`Error::Io`]
     pub fn read_at(&self, buffer: &mut [u8], offset: u32) -> Result<(), Error> {
-        self.0.file().read_exact_at(buffer, offset.into()).map_err(Error::io("read", self.0.path()))
+        self.0.file.read_exact_at(buffer, offset.into()).map_err(Error::io("read", &self.0.path))
     }
 
     /// Returns the stored checksum of the frame at this offset. The checksum covers the journal's id, so it
@@ -97,11 +97,11 @@ impl Tail {
         let near = || {
             let directory = self.location.directory()?;
             let path = Name::Segment(segment).within(&directory);
-            let head = *SegmentReader::open(&path, segment)?.head();
-            let index = Index::of(vec![(from, frame.into())]);
+            let head = SegmentReader::open(&path, segment)?.head;
+            let index = Index(vec![(from, frame.into())]);
             let start = Surveyed { path, head, first: from, end: from, end_offset: HEAD, frames: 0, index };
-            let mut replay = Replay::empty(start, Arc::clone(&self.shared));
-            replay.follow(directory);
+            let mut replay = Replay::new(&[start], from, from, Some(Arc::clone(&self.shared)))?;
+            replay.follows = Some(directory);
             replay.extend_to(self.durable())?;
             Ok(Follow { replay, source: Source::Writer(Arc::clone(&self.shared)), watch: None })
         };

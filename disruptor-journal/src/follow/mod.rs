@@ -128,7 +128,7 @@ impl Follow {
         // Retention may remove the segment before the first read; that read then returns `Gone`.
         let segment = locate::segment_of(directory, from)?;
         let mut replay = Replay::new(&[segment], from, durable, pin)?;
-        replay.follow(directory.clone());
+        replay.follows = Some(directory.clone());
         Ok(Self { replay, source, watch: None })
     }
 
@@ -187,11 +187,10 @@ impl Follow {
     pub fn wait(&mut self, limit: Duration) -> Result<bool, Error> {
         let next = self.replay.next_sequence();
         if self.watch.is_none() {
-            self.watch = Some(Watch::new(self.replay.directory())?);
+            self.watch = Some(Watch::new(self.replay.follows.as_ref().expect("it follows"))?);
         }
         let watch = self.watch.as_mut().expect("just made");
-        let source = &self.source;
-        watch.wait(limit, || source.durable().map(|durable| durable > next))
+        watch.wait(limit, || self.source.durable().map(|durable| durable > next))
     }
 }
 
@@ -264,8 +263,8 @@ impl Tail {
     pub fn scrub(&self, from: Sequence) -> Result<Follow, Error> {
         let directory = self.location.directory()?;
         let mut replay = Replay::new(&[locate::segment_of(&directory, from)?], from, from, None)?;
-        replay.follow(directory);
-        replay.read_directly();
+        replay.follows = Some(directory);
+        replay.is_direct = true;
         Ok(Follow { replay, source: Source::Writer(Arc::clone(&self.shared)), watch: None })
     }
 

@@ -28,23 +28,22 @@ pub(crate) enum Name {
 impl Name {
     /// Returns the kind of a file, or `None` if it isn't a journal file.
     pub(crate) fn of(path: &Path) -> Option<Self> {
-        let extension = path.extension()?.to_str()?;
         let stem = path.file_stem()?.to_str()?;
         let number = || {
             (stem.len() == 20 && stem.bytes().all(|byte| byte.is_ascii_digit())).then(|| stem.parse().ok())?
         };
-        match extension {
+        match path.extension()?.to_str()? {
             "segment" => number().map(Self::Segment),
             "spare" => number().map(Self::Spare),
             "index" => number().map(Self::Index),
             "snapshot" => number().map(Self::Snapshot),
             "expired" => number().map(Self::Expired),
             // Opening a journal removes these files, so match only names that a journal itself generates.
-            "unfinished" if stem == "next" => Some(Self::Unfinished),
-            "unfinished" => match Self::of(Path::new(stem))? {
-                Self::Snapshot(_) => Some(Self::Unfinished),
-                _ => None,
-            },
+            "unfinished"
+                if stem == "next" || matches!(Self::of(Path::new(stem)), Some(Self::Snapshot(_))) =>
+            {
+                Some(Self::Unfinished)
+            }
             _ => None,
         }
     }

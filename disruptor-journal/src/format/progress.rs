@@ -93,8 +93,10 @@ impl ProgressFile {
     pub(crate) fn open(directory: &Directory, journal: u64) -> Result<Self, Error> {
         let path = directory.entry(NAME);
         storage::unshare(&path)?;
-        let file = path.open(OFlags::WRONLY | OFlags::CREATE);
-        Ok(Self { file: file.map_err(Error::io("open", &path))?, journal })
+        Ok(Self {
+            file: path.open(OFlags::WRONLY | OFlags::CREATE).map_err(Error::io("open", &path))?,
+            journal,
+        })
     }
 
     /// Records that everything below `durable` is on the disk.
@@ -116,8 +118,7 @@ pub(crate) struct Progress {
 impl Progress {
     pub(crate) fn open(directory: &Directory) -> Result<Self, Error> {
         let path = directory.entry(NAME);
-        let file = storage::open_to_read(&path)?;
-        Ok(Self { file: Mutex::new(file), path })
+        Ok(Self { file: storage::open_to_read(&path)?.into(), path })
     }
 
     /// Reads the file that has the name now, or else the one that had it last.

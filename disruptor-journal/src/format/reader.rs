@@ -31,9 +31,10 @@ pub(crate) enum Stand {
 /// A segment opened for reading.
 #[derive(Debug)]
 pub(crate) struct SegmentReader {
-    file: File,
-    path: Entry,
-    head: SegmentHead,
+    /// The open file, whatever its name is now.
+    pub(crate) file: File,
+    pub(crate) path: Entry,
+    pub(crate) head: SegmentHead,
     buffer: Vec<u8>,
     /// The first block-aligned offset in the buffer. Direct reads need aligned memory.
     base: usize,
@@ -46,7 +47,7 @@ pub(crate) struct SegmentReader {
     directly: bool,
     /// Whether a block that can't be read counts as zeroes, and whether that has happened.
     skips_bad_blocks: bool,
-    has_bad_block: bool,
+    pub(crate) has_bad_block: bool,
 }
 
 impl SegmentReader {
@@ -80,10 +81,6 @@ impl SegmentReader {
         Ok(reader)
     }
 
-    pub(crate) fn has_bad_block(&self) -> bool {
-        self.has_bad_block
-    }
-
     fn new(file: File, path: &Entry, head: SegmentHead) -> Self {
         Self {
             file,
@@ -99,21 +96,6 @@ impl SegmentReader {
             skips_bad_blocks: false,
             has_bad_block: false,
         }
-    }
-
-    /// The segment's head.
-    pub(crate) fn head(&self) -> &SegmentHead {
-        &self.head
-    }
-
-    /// Its path.
-    pub(crate) fn path(&self) -> &Entry {
-        &self.path
-    }
-
-    /// The open file, whatever its name is now.
-    pub(crate) fn file(&self) -> &File {
-        &self.file
     }
 
     /// Drops the buffer, so that everything is read again: from the disk if `directly` is true and direct I/O

@@ -80,12 +80,11 @@ impl SegmentHead {
         if block.magic != MAGIC {
             return Err(damaged("no segment header".to_owned()));
         }
-        if block.checksum.get() != checksum(block.as_bytes()) {
+        if block.checksum != checksum(block.as_bytes()) {
             return Err(damaged("a header with a wrong checksum".to_owned()));
         }
-        if block.version.get() != VERSION {
-            let (path, found) = (path.to_owned(), block.version.get());
-            return Err(Error::Version { path, found, known: VERSION });
+        if block.version != VERSION {
+            return Err(Error::Version { path: path.to_owned(), found: block.version.get(), known: VERSION });
         }
         let head = Self {
             journal: block.journal.get(),

@@ -35,10 +35,10 @@ impl Head {
 pub(crate) fn to_bytes(journal: u64, sequence: Sequence, state: &[u8]) -> Vec<u8> {
     let mut head = Head {
         magic: MAGIC,
-        version: U32::new(VERSION),
+        version: VERSION.into(),
         checksum: U32::ZERO,
-        journal: U64::new(journal),
-        sequence: I64::new(sequence),
+        journal: journal.into(),
+        sequence: sequence.into(),
         length: U64::new(state.len() as u64),
     };
     head.checksum = U32::new(head.checksum(state));
@@ -64,20 +64,19 @@ pub(crate) fn from_bytes(
     if head.magic != MAGIC {
         return damaged(0, "no snapshot");
     }
-    if head.length.get() != state.len() as u64 {
+    if head.length != state.len() as u64 {
         return damaged(HEAD as u64, "a state of the wrong length");
     }
-    if head.checksum.get() != head.checksum(state) {
+    if head.checksum != head.checksum(state) {
         return damaged(0, "a wrong checksum");
     }
-    if head.version.get() != VERSION {
-        let (path, found) = (path.to_owned(), head.version.get());
-        return Err(Error::Version { path, found, known: VERSION });
+    if head.version != VERSION {
+        return Err(Error::Version { path: path.to_owned(), found: head.version.get(), known: VERSION });
     }
-    if head.journal.get() != journal {
+    if head.journal != journal {
         return damaged(16, "a snapshot of another journal");
     }
-    if head.sequence.get() != sequence {
+    if head.sequence != sequence {
         return damaged(24, "the snapshot of another sequence");
     }
 

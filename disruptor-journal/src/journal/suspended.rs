@@ -82,7 +82,7 @@ impl Journal {
     /// that work.
     #[must_use]
     pub fn is_preparing(&self) -> bool {
-        self.writer.helper().is_busy()
+        self.writer.helper.is_busy()
     }
 
     /// Closes the journal like [`close`](Self::close), but keeps its lock and its write position. Drop the
@@ -107,7 +107,7 @@ impl Journal {
             options: self.options.clone(),
             lock: self.lock.take(),
             journal: self.journal,
-            shared: Arc::clone(self.writer.shared()),
+            shared: Arc::clone(&self.writer.shared),
             start,
             expiry,
         };
@@ -118,7 +118,8 @@ impl Journal {
 impl Suspended {
     fn new(mut locked: Locked, directory: &Directory, segments: Segments) -> Result<Self, Error> {
         locked.shared.set_progress(None);
-        let (mark, modified) = (read_mark(&segments.current, locked.start.at)?, modified(&segments.current)?);
+        let mark = read_mark(&segments.current, locked.start.at)?;
+        let modified = modified(&segments.current)?;
         locked.lock.iter_mut().for_each(WriterLock::release_directory);
         Ok(Self {
             mark,
@@ -162,7 +163,7 @@ impl Suspended {
     fn removal(&self, is_disk_full: bool) -> Removal<'_> {
         let Locked { options, shared, .. } = &self.locked;
         // A suspended journal always has a durable frame in its current segment.
-        Removal { options, shared, current_bytes: self.current.size(), is_marked: true, is_disk_full }
+        Removal { options, shared, current_bytes: self.current.size, is_marked: true, is_disk_full }
     }
 
     /// Removes the full segments that retention no longer keeps, and all spare files. This writes nothing,
@@ -177,7 +178,7 @@ impl Suspended {
         self.removal(factory.is_disk_full()).apply(&mut full, &factory, false);
         self.full = full;
         // A segment from before the limit was lowered may be all that can make room: see `needs_room`.
-        if self.locked.options.retention.is_exceeded_by(self.current.size()) && factory.is_disk_full() {
+        if self.locked.options.retention.is_exceeded_by(self.current.size) && factory.is_disk_full() {
             self.locked.shared.set_near_size_limit(self.locked.start.next);
         }
         self.locked.lock.take_if(|_| was_unlocked);
@@ -203,7 +204,7 @@ impl Suspended {
         let has_next = self.prepared.is_some();
         let events = start.first..start.next;
         let has_expired = expiry.as_ref().is_some_and(|it| it.has_expired(&events, Now::read().earliest()));
-        let is_surplus = has_expired || options.retention.is_exceeded_by(self.current.size());
+        let is_surplus = has_expired || options.retention.is_exceeded_by(self.current.size);
         let is_removable = is_surplus && self.full.is_empty() && events.end <= shared.kept_from();
         let can_roll =
             has_next || directory.space().is_none_or(|(free, _)| free >= Options::SMALLEST_SEGMENT);

@@ -7,7 +7,7 @@ pub(super) const INDEX_INTERVAL_BYTES: u64 = 64 << 10;
 
 /// Sequence and offset of the first frame in each interval of [`INDEX_INTERVAL_BYTES`] bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Index(Vec<(Sequence, u64)>);
+pub(crate) struct Index(pub(crate) Vec<(Sequence, u64)>);
 
 impl Index {
     /// Adds a frame, unless the previous entry is too close.
@@ -25,26 +25,6 @@ impl Index {
         let behind = self.0.partition_point(|(first, _)| *first <= sequence);
         Some(self.0[behind.checked_sub(1)?].1)
     }
-
-    /// The entries.
-    pub(crate) fn entries(&self) -> &[(Sequence, u64)] {
-        &self.0
-    }
-
-    /// Keeps only this many entries.
-    pub(crate) fn truncate(&mut self, entries: usize) {
-        self.0.truncate(entries);
-    }
-
-    /// Removes the entries from this offset on.
-    pub(super) fn truncate_at(&mut self, at: u64) {
-        self.0.truncate(self.0.partition_point(|(_, before)| *before < at));
-    }
-
-    /// Makes an index from these entries.
-    pub(crate) fn of(entries: Vec<(Sequence, u64)>) -> Self {
-        Self(entries)
-    }
 }
 
 #[cfg(test)]
@@ -57,7 +37,7 @@ mod tests {
         for frame in 0..100 {
             index.add(frame * 10, 4096 + frame as u64 * 10_000);
         }
-        assert!(index.entries().len() < 20, "{index:?}");
+        assert!(index.0.len() < 20, "{index:?}");
         assert_eq!(index.at_or_before(0), Some(4096));
         for sequence in 0..1000 {
             let at = index.at_or_before(sequence).expect("one");

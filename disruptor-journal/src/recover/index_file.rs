@@ -44,7 +44,7 @@ fn encode(journal: u64, segment: u64, entries: &[u8]) -> Vec<u8> {
 /// Writes the index of a segment.
 pub(crate) fn write(directory: &Directory, journal: u64, segment: u64, index: &Index) -> Result<(), Error> {
     let entries = index
-        .entries()
+        .0
         .iter()
         .map(|&(sequence, at)| StoredEntry { sequence: sequence.into(), frame_offset: at.into() });
     let bytes = encode(journal, segment, entries.collect::<Vec<_>>().as_bytes());
@@ -64,7 +64,7 @@ pub(crate) fn read(segment_file: &Entry, journal: u64, segment: u64) -> Option<I
         return None;
     }
     let entries = <[StoredEntry]>::ref_from_bytes(entries).ok()?;
-    Some(Index::of(entries.iter().map(|entry| (entry.sequence.get(), entry.frame_offset.get())).collect()))
+    Some(Index(entries.iter().map(|entry| (entry.sequence.get(), entry.frame_offset.get())).collect()))
 }
 
 #[cfg(test)]
@@ -77,7 +77,7 @@ mod tests {
     fn an_index_there_and_back_and_none_that_is_damaged() {
         let scratch = tempfile::tempdir().expect("a directory");
         let directory = Directory::open(scratch.path()).expect("it exists");
-        let index = Index::of(vec![(5, 4096), (90, 70_000)]);
+        let index = Index(vec![(5, 4096), (90, 70_000)]);
         write(&directory, 7, 3, &index).expect("written");
         let segment = Name::Segment(3).within(&directory);
         assert_eq!(read(&segment, 7, 3), Some(index));

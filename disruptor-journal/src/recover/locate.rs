@@ -18,12 +18,12 @@ const MAX_ATTEMPTS: usize = 100;
 pub(crate) fn segment_of(directory: &Directory, sequence: Sequence) -> Result<Surveyed, Error> {
     let found = retry(|| {
         let segments = Listing::of(directory)?.segments;
-        let (mut low, mut high) = (0, segments.len());
+        let (mut low, mut high) = (0_usize, segments.len());
         let mut best = None;
         // Segments without frames are always the last ones, so the binary search treats them as beginning
         // after the sequence.
         while low < high {
-            let middle = low + (high - low) / 2;
+            let middle = low.midpoint(high);
             match begin(&segments[middle].1, segments[middle].0)? {
                 Some(segment) if segment.first <= sequence => {
                     best = Some(segment);
@@ -43,18 +43,17 @@ pub(crate) fn segment_of(directory: &Directory, sequence: Sequence) -> Result<Su
 /// Returns the segment that follows the segment with this head. Fails if the following segment has no frame.
 pub(crate) fn behind(directory: &Directory, head: &SegmentHead) -> Result<Surveyed, Error> {
     let id = head.id + 1;
-    let path = Name::Segment(id).within(directory);
-    begin(&path, id)?.ok_or_else(|| no_first_frame(&path))
+    begin_with_frame(&Name::Segment(id).within(directory), id)
 }
 
-fn no_first_frame(path: &Entry) -> Error {
-    Error::damaged(path, HEAD, "the first frame of a segment", "none")
+fn begin_with_frame(path: &Entry, id: u64) -> Result<Surveyed, Error> {
+    begin(path, id)?.ok_or_else(|| Error::damaged(path, HEAD, "the first frame of a segment", "none"))
 }
 
 /// Returns the journal's oldest segment.
 pub(crate) fn first_segment(directory: &Directory) -> Result<Surveyed, Error> {
     retry(|| match Listing::of(directory)?.segments.first() {
-        Some((id, path)) => begin(path, *id)?.ok_or_else(|| no_first_frame(path)),
+        Some((id, path)) => begin_with_frame(path, *id),
         None => Err(Error::NoJournal { path: directory.path().to_owned() }),
     })
 }
@@ -62,7 +61,7 @@ pub(crate) fn first_segment(directory: &Directory) -> Result<Surveyed, Error> {
 /// Returns the number that identifies the journal in this directory, or `None` if it has no segment.
 pub(crate) fn journal_id(directory: &Directory) -> Result<Option<u64>, Error> {
     retry(|| match Listing::of(directory)?.segments.first() {
-        Some((id, path)) => Ok(Some(SegmentReader::open(path, *id)?.head().journal)),
+        Some((id, path)) => Ok(Some(SegmentReader::open(path, *id)?.head.journal)),
         None => Ok(None),
     })
 }

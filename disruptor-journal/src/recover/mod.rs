@@ -70,8 +70,8 @@ impl Surveyed {
     /// A segment that begins with the event `first`, and none of whose frames has been read.
     fn empty(reader: &SegmentReader, first: Sequence) -> Self {
         Self {
-            path: reader.path().clone(),
-            head: *reader.head(),
+            path: reader.path.clone(),
+            head: reader.head,
             first,
             end: first,
             end_offset: segment::HEAD,
@@ -110,7 +110,7 @@ pub(crate) struct Beyond {
 pub(crate) struct Chain {
     pub(crate) epoch: u64,
     /// The next expected sequence. `None` until the first frame has been read.
-    next: Option<Sequence>,
+    pub(crate) next: Option<Sequence>,
     /// The last frame is the mark of a closed journal.
     pub(crate) is_closed: bool,
     /// All events below this sequence were durable when the last frame was written.
@@ -137,11 +137,6 @@ impl Chain {
         self.is_closed = frame.kind == Kind::Closed;
         self.durable = frame.durable;
     }
-
-    /// True if this frame, found after the end of the chain, proves that durable data is missing.
-    fn is_broken_by(&self, frame: &Frame) -> bool {
-        frame.epoch > self.epoch || frame.durable > self.next()
-    }
 }
 
 /// Called after each segment with its bytes, for progress bars.
@@ -162,14 +157,7 @@ impl Survey {
         let segment = Surveyed::empty(&SegmentReader::open(path, id)?, first);
         let journal = segment.head.journal;
         let chain = Chain { next: Some(first), ..Chain::default() };
-        let (segments, beyond) = (vec![segment], Vec::new());
-        Ok(Self { journal, segments, beyond, chain, torn: None, damage: None })
-    }
-
-    /// Sets the first sequence if the journal has no frames. That happens if the writer was killed right
-    /// after it created the journal.
-    pub(crate) fn begin_with(&mut self, first: Sequence) {
-        self.chain.next.get_or_insert(first);
+        Ok(Self { journal, segments: vec![segment], beyond: Vec::new(), chain, torn: None, damage: None })
     }
 
     /// Returns the survey, or an error if it found damage.
@@ -218,10 +206,10 @@ fn open(directory: &Directory) -> Result<Opened, Error> {
         let opened =
             listing.comes_next(directory, readers.len()).and_then(|()| SegmentReader::open(path, *id));
         let opened = opened.and_then(|reader| match readers.first() {
-            Some((first, _)) if first.head().journal != reader.head().journal => {
-                let expected = format!("a segment of journal {:016x}", first.head().journal);
-                let found = format!("a segment of journal {:016x}", reader.head().journal);
-                Err(Error::damaged(reader.path(), 16, expected, found))
+            Some((first, _)) if first.head.journal != reader.head.journal => {
+                let expected = format!("a segment of journal {:016x}", first.head.journal);
+                let found = format!("a segment of journal {:016x}", reader.head.journal);
+                Err(Error::damaged(&reader.path, 16, expected, found))
             }
             _ => Ok(reader),
         });
@@ -275,11 +263,8 @@ fn survey(
     // A writer may be running, so this comes before the segments that it vouches for.
     let recorded = progress::Record::find(directory);
     let (mut readers, damage) = open(directory)?;
-    let (journal, first_id) = (readers[0].0.head().journal, readers[0].0.head().id);
-    let mut chain = Chain::default();
-    if first_id == 1 {
-        chain.next = Some(0);
-    }
+    let (journal, first_id) = (readers[0].0.head.journal, readers[0].0.head.id);
+    let mut chain = Chain { next: (first_id == 1).then_some(0), ..Chain::default() };
     let mut skipped = Vec::new();
     if check == Check::Tail {
         skip(&readers, &mut chain, &mut skipped)?;
@@ -329,12 +314,11 @@ fn survey(
     };
     let Walk { segments, chain, .. } = walk;
     let beyond = readers.drain(segments.len()..).map(|(reader, stand)| Beyond {
-        path: reader.path().clone(),
-        head: *reader.head(),
+        path: reader.path.clone(),
+        head: reader.head,
         is_blank: !matches!(stand, Stand::Frame(_)),
     });
-    let beyond = beyond.collect();
-    Ok(Survey { journal, segments, beyond, chain, torn, damage })
+    Ok(Survey { journal, segments, beyond: beyond.collect(), chain, torn, damage })
 }
 
 /// Whether the oldest segment has lost its first frame, so that the chain begins in the next segment.
@@ -344,7 +328,7 @@ pub(crate) fn is_oldest_unreadable(segments: &[Surveyed]) -> bool {
 
 fn lost_first_frame(reader: &SegmentReader, found: &Stand) -> Error {
     let expected = "the first frame of a segment that is not the last";
-    Error::damaged(reader.path(), segment::HEAD, expected, describe(found))
+    Error::damaged(&reader.path, segment::HEAD, expected, describe(found))
 }
 
 /// Skips reading the older segments that were already durable when the last segment began.
@@ -357,24 +341,23 @@ fn skip(
         Stand::Frame(frame) => Some(frame),
         _ => None,
     };
-    let newest = (0..readers.len()).rev().find(|place| begins(*place).is_some()).unwrap_or(0);
+    let newest = (0..readers.len()).rfind(|place| begins(*place).is_some()).unwrap_or(0);
     let durable = begins(newest).map_or(0, |frame| frame.durable);
     // An older segment may also be torn, if it wasn't durable when the last segment began.
-    let is_later = |place: usize| begins(place).is_none_or(|frame| frame.first > durable);
-    let last = (0..=newest).rev().find(|place| !is_later(*place)).unwrap_or(0);
+    let last =
+        (0..=newest).rfind(|place| begins(*place).is_some_and(|frame| frame.first <= durable)).unwrap_or(0);
     for (place, (reader, stand)) in readers[..newest].iter().enumerate() {
         let Stand::Frame(frame) = stand else {
             return Err(lost_first_frame(reader, stand));
         };
-        if place >= last {
-            continue;
+        if place < last {
+            segments.push(Surveyed { end_offset: reader.head.size, ..Surveyed::empty(reader, frame.first) });
         }
-        segments.push(Surveyed { end_offset: reader.head().size, ..Surveyed::empty(reader, frame.first) });
     }
     if let Stand::Frame(frame) = &readers[last].1 {
         chain.next = Some(frame.first);
-        for (place, end) in (0..segments.len()).zip(1..) {
-            segments[place].end = segments.get(end).map_or(frame.first, |behind| behind.first);
+        for place in 0..segments.len() {
+            segments[place].end = segments.get(place + 1).map_or(frame.first, |behind| behind.first);
         }
     }
     Ok(())
@@ -418,8 +401,8 @@ fn is_unused_after(readers: &mut [(SegmentReader, Stand)], at: u64) -> Result<bo
 
 /// Describes a chain that ends before the events that were durable. `last` is the segment in which it ends.
 fn lost_end(last: &mut SegmentReader, walk: &Walk, durable: Sequence) -> Error {
-    let segment = |id| Name::Segment(id).within(last.path().directory());
-    let id = last.head().id;
+    let segment = |id| Name::Segment(id).within(last.path.directory());
+    let id = last.head.id;
     let proof = format!("`{}` shows that the events below {durable} were durable", progress::NAME);
     if walk.chain.next.is_none() {
         // The segment was only prepared.
@@ -434,7 +417,7 @@ fn lost_end(last: &mut SegmentReader, walk: &Walk, durable: Sequence) -> Error {
         Err(error) => return error,
     };
     Error::damaged(
-        last.path(),
+        &last.path,
         walk.at,
         format!("the frame of sequence {} ({proof})", walk.chain.next()),
         found,
@@ -476,36 +459,37 @@ fn end(
     at: u64,
     chain: &Chain,
 ) -> Result<Option<Torn>, Error> {
-    let ends = readers[last].0.path().to_path_buf();
+    let ends = readers[last].0.path.to_path_buf();
     let stand = readers[last].0.look(at)?;
     let mut used = at;
     let mut segments = 0;
     for (place, (reader, first)) in readers.iter_mut().enumerate().skip(last) {
         let from = if place == last { at } else { segment::HEAD };
-        let (survivor, behind) = reader.find(from, |frame| chain.is_broken_by(frame))?;
+        // Such a frame proves that durable data is missing.
+        let (survivor, behind) =
+            reader.find(from, |frame| frame.epoch > chain.epoch || frame.durable > chain.next())?;
         if let Some(offset) = survivor {
             return Err(Error::Damaged(Box::new(Damage {
                 path: ends,
                 offset: at,
                 expected: format!("the frame of sequence {}", chain.next()),
                 found: describe(&stand),
-                survivor: Some((reader.path().to_path_buf(), offset)),
+                survivor: Some((reader.path.to_path_buf(), offset)),
             })));
         }
         if place == last {
             // A recycled file has old bytes after its last frame, even beyond a run of zeroes.
             used = match stand {
-                Stand::Frame(frame) if reader.head().recycled => at + frame.size(),
-                Stand::Nothing(_) if reader.head().recycled => at + 1,
-                _ if reader.head().recycled => at,
-                _ => behind,
+                _ if !reader.head.recycled => behind,
+                Stand::Frame(frame) => at + frame.size(),
+                Stand::Nothing(_) => at + 1,
+                _ => at,
             };
         } else if matches!(first, Stand::Frame(_)) {
             segments += 1;
         }
     }
-    let is_torn = used > at || segments > 0;
-    Ok(is_torn.then_some(Torn { path: ends, offset: at, bytes: used - at, segments }))
+    Ok((used > at || segments > 0).then_some(Torn { path: ends, offset: at, bytes: used - at, segments }))
 }
 
 /// Describes what was found, for messages.

@@ -35,30 +35,32 @@ impl Settle {
                     let reader = &readers[place].0;
                     // Try twice. The first attempt's sync may report an old write error from before this file
                     // was opened. The second attempt then writes the affected data again.
-                    let again = || write_again(reader.path(), range.clone());
+                    let again = || write_again(&reader.path, range.clone());
                     again().or_else(|_| again())?;
                     if !is_closed {
-                        drop_from_memory(reader, range.start..reader.head().size);
+                        drop_from_memory(reader, range.start..reader.head.size);
                     }
                 }
                 // Also evict the segments after the end of the chain, because the writer will soon write to
                 // those files.
                 for (reader, _) in readers[walk.segments.len()..].iter().filter(|_| !is_closed) {
-                    drop_from_memory(reader, 0..reader.head().size);
+                    drop_from_memory(reader, 0..reader.head.size);
                 }
                 walk.follow_again(readers, false)
             }
-            Self::Read if walk.has_doubtful_events() => {
+            // Some events may exist only in the page cache.
+            Self::Read if walk.chain.durable < walk.chain.next() => {
                 let (shown, doubtful) = (walk.end(), walk.doubtful().collect::<Vec<_>>());
                 // Try twice, because the first sync may report an old write error. A running writer still
                 // sees that error, because the kernel reports it once for each open file.
-                let sync = |reader: &SegmentReader| storage::sync(reader.file(), reader.path(), "doubtful");
+                let sync = |reader: &SegmentReader| storage::sync(&reader.file, &reader.path, "doubtful");
                 let is_synced = |(place, _): &(usize, _)| {
                     sync(&readers[*place].0).or_else(|_| sync(&readers[*place].0)).is_ok()
                 };
                 if !doubtful.iter().all(is_synced) {
                     // The file system has failed, and its cached contents may never have reached the disk.
-                    return walk.follow_known(readers);
+                    walk.limit = walk.chain.durable;
+                    return walk.follow_again(readers, false);
                 }
                 let read = walk.follow_again(readers, true);
                 readers.iter_mut().for_each(|(reader, _)| reader.read_again(false));
@@ -80,7 +82,7 @@ impl Settle {
 }
 
 fn drop_from_memory(reader: &SegmentReader, range: Range<u64>) {
-    storage::drop_from_memory(reader.file(), reader.path(), range);
+    storage::drop_from_memory(&reader.file, &reader.path, range);
 }
 
 /// Rewrites part of a file with its current contents, and syncs it.

@@ -35,7 +35,7 @@ pub(super) struct Walk {
     /// The offset in the last segment at which the next frame is expected.
     pub(super) at: u64,
     /// Events from this sequence on are ignored, because they may not be on the disk.
-    limit: Sequence,
+    pub(super) limit: Sequence,
     /// The positions of the frames that may not be durable, in order. All data before the first position is
     /// durable.
     doubtful: VecDeque<Point>,
@@ -102,11 +102,6 @@ impl Walk {
         }
     }
 
-    /// True if some events may exist only in the page cache.
-    pub(super) fn has_doubtful_events(&self) -> bool {
-        self.chain.durable < self.chain.next()
-    }
-
     /// The parts of the chain that may exist only in the page cache, with the indexes of their segments. The
     /// list is never empty.
     pub(super) fn doubtful(&self) -> impl Iterator<Item = (usize, Range<u64>)> {
@@ -123,13 +118,6 @@ impl Walk {
         (self.segments.len(), self.at)
     }
 
-    /// Rereads the part of the chain that may not be durable, up to the last event that is known to be on the
-    /// disk.
-    pub(super) fn follow_known(&mut self, readers: &mut [(SegmentReader, Stand)]) -> Result<(), Error> {
-        self.limit = self.chain.durable;
-        self.follow_again(readers, false)
-    }
-
     /// Rereads the part of the chain that may not be durable. Reads from the disk if `directly` is true, and
     /// otherwise through the page cache.
     pub(super) fn follow_again(
@@ -137,13 +125,13 @@ impl Walk {
         readers: &mut [(SegmentReader, Stand)],
         directly: bool,
     ) -> Result<(), Error> {
-        let Some(point) = self.doubtful.front().copied() else { return Ok(()) };
+        let Some(&point) = self.doubtful.front() else { return Ok(()) };
         self.doubtful.truncate(1);
         (self.chain, self.at) = (point.chain, point.at);
         self.segments.truncate(point.segment + 1);
         let surveyed = &mut self.segments[point.segment];
         surveyed.frames = point.frames;
-        surveyed.index.truncate_at(point.at);
+        surveyed.index.0.retain(|(_, at)| *at < point.at);
         for (reader, stand) in &mut readers[point.segment..] {
             reader.read_again(directly);
             *stand = reader.look(segment::HEAD)?;

@@ -44,9 +44,9 @@ pub struct Replay {
     handed: Option<Arc<Handed>>,
     pin: Option<(Arc<Shared>, u64)>,
     /// The directory in which a follower finds later segments.
-    follows: Option<Directory>,
-    /// Whether reads bypass the page cache.
-    is_direct: bool,
+    pub(crate) follows: Option<Directory>,
+    /// Whether reads bypass the page cache, in the segments that are opened from now on.
+    pub(crate) is_direct: bool,
 }
 
 /// The frame that is being read.
@@ -79,7 +79,7 @@ impl Replay {
         // Find the last segment that begins at or before `from`. It must be the last one, because an empty
         // segment has the same first sequence as its successor.
         let place = segments.partition_point(|segment| segment.first <= from).saturating_sub(1);
-        let mut segments: Vec<_> = segments[place..].to_vec();
+        let mut segments = segments[place..].to_vec();
         let pin = writer.map(|shared| {
             let segment = segments[0].head.id;
             shared.pin(segment);
@@ -103,13 +103,6 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Creates a replay that begins and ends at the segment's `first` sequence, until it is
-    /// [extended](Self::extend_to).
-    pub(crate) fn empty(segment: Surveyed, writer: Arc<Shared>) -> Self {
-        let first = segment.first;
-        Self::new(&[segment], first, first, Some(writer)).expect("an empty replay reads no file")
-    }
-
     /// Returns the next event's segment, the offset of its frame, and the offset of its bytes. The replay
     /// must not be at its end.
     #[inline]
@@ -118,26 +111,11 @@ impl Replay {
             match &self.open {
                 Some(open) if open.left > 0 => {
                     let offset = open.at + frame::HEAD + (open.offset + EVENT_HEAD) as u64;
-                    return Ok((open.reader.head().id, open.at, offset));
+                    return Ok((open.reader.head.id, open.at, offset));
                 }
                 _ => self.next_frame()?,
             }
         }
-    }
-
-    /// Makes the replay continue in segments that are created later.
-    pub(crate) fn follow(&mut self, directory: Directory) {
-        self.follows = Some(directory);
-    }
-
-    /// Makes the replay bypass the page cache in the segments that it opens from now on.
-    pub(crate) fn read_directly(&mut self) {
-        self.is_direct = true;
-    }
-
-    /// The directory that a follower reads.
-    pub(crate) fn directory(&self) -> &Directory {
-        self.follows.as_ref().expect("it follows")
     }
 
     /// Extends the replay up to this sequence. All events below it are now durable.
@@ -207,10 +185,11 @@ impl Replay {
     /// Finds the frame of the first event.
     fn seek(&mut self) -> Result<(), Error> {
         let (from, segment) = (self.next, self.segments.last().expect("where the event is"));
-        let (journal, path) = (segment.head.journal, segment.path.clone());
-        let known = segment.index.at_or_before(from);
-        let known = known.or_else(|| index_file::read(&path, journal, segment.head.id)?.at_or_before(from));
         let id = segment.head.id;
+        let known = segment
+            .index
+            .at_or_before(from)
+            .or_else(|| index_file::read(&segment.path, segment.head.journal, id)?.at_or_before(from));
         // The newest segment has no index file yet. Followers in the writer's process share an in-memory
         // index of that segment instead, which they fill as they scan it.
         let shared = self.pin.as_ref().filter(|_| known.is_none()).map(|(shared, _)| Arc::clone(shared));
@@ -233,7 +212,7 @@ impl Replay {
             let open = self.open.as_mut().expect("a frame");
             let frame = open.frame.expect("a frame");
             if let Some(shared) = &shared {
-                shared.add_scanned(open.reader.head().id, frame.first, open.at);
+                shared.add_scanned(open.reader.head.id, frame.first, open.at);
             }
             if frame.first > from {
                 return Err(
@@ -270,7 +249,7 @@ impl Replay {
             if self.segments.is_empty() {
                 match &self.follows {
                     // The next event is durable but isn't in this segment, so the next segment must exist.
-                    Some(directory) => match locate::behind(directory, open.reader.head()) {
+                    Some(directory) => match locate::behind(directory, &open.reader.head) {
                         Ok(next) => self.segments.push(next),
                         Err(_) if open.has_frames_after(&stand) => {
                             return Err(open.is_broken(self.next, &stand));
@@ -306,11 +285,10 @@ impl Replay {
             *pinned = segment.head.id;
         }
         let mut reader = match SegmentReader::open(&segment.path, segment.head.id) {
-            Ok(reader) => reader,
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 return Err(Error::Gone { wanted: self.next, first: segment.end });
             }
-            Err(error) => return Err(error),
+            opened => opened?,
         };
         reader.read_again(self.is_direct);
         Ok(self.open.replace(Open { reader, at: HEAD, frame: None, offset: 0, left: 0 }))
@@ -338,7 +316,7 @@ impl Open {
     /// Whether the segment was written beyond the place where its chain ends.
     #[cold]
     fn has_frames_after(&mut self, stand: &Stand) -> bool {
-        let is_garbled = matches!(stand, Stand::Nothing(_)) && !self.reader.head().recycled;
+        let is_garbled = matches!(stand, Stand::Nothing(_)) && !self.reader.head.recycled;
         is_garbled || self.reader.find(self.at, |_| true).is_ok_and(|(found, _)| found.is_some())
     }
 
@@ -353,7 +331,7 @@ impl Open {
 
     #[cold]
     fn damaged(&self, expected: String, found: String) -> Error {
-        Error::damaged(self.reader.path(), self.at, expected, found)
+        Error::damaged(&self.reader.path, self.at, expected, found)
     }
 }
 

@@ -55,7 +55,7 @@ impl Directory {
     /// [`Error::Io`]
     pub(crate) fn names(&self) -> Result<Vec<OsString>, Error> {
         let names = || -> io::Result<Vec<_>> {
-            let entries = Dir::read_from(&*self.file)?;
+            let entries = Dir::read_from(&self.file)?;
             entries.map(|entry| Ok(OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned())).collect()
         };
         names().map_err(Error::io("list", &self.path))
@@ -67,7 +67,7 @@ impl Directory {
 
     /// Returns the free and the total bytes of the file system, if it reports them.
     pub(crate) fn space(&self) -> Option<(u64, u64)> {
-        let system = rustix::fs::fstatvfs(&*self.file).ok().filter(|system| system.f_blocks > 0)?;
+        let system = rustix::fs::fstatvfs(&self.file).ok().filter(|system| system.f_blocks > 0)?;
         let bytes = |blocks: u64| blocks.saturating_mul(system.f_frsize);
         Some((bytes(system.f_bavail), bytes(system.f_blocks)))
     }
@@ -102,7 +102,7 @@ impl Entry {
     /// Opens the file, or creates it if the flags say so.
     pub(crate) fn open(&self, flags: OFlags) -> io::Result<File> {
         let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::from_raw_mode(0o600));
-        Ok(retry_on_intr(|| rustix::fs::openat(&*self.directory.file, self.name(), flags, mode))?.into())
+        Ok(retry_on_intr(|| rustix::fs::openat(&self.directory.file, self.name(), flags, mode))?.into())
     }
 
     /// A path that currently leads to the file, for system calls that accept only paths. Without `/proc`, it
@@ -123,22 +123,26 @@ impl Entry {
     }
 
     pub(crate) fn exists(&self) -> bool {
-        rustix::fs::statat(&*self.directory.file, self.name(), AtFlags::empty()).is_ok()
+        rustix::fs::statat(&self.directory.file, self.name(), AtFlags::empty()).is_ok()
     }
 
     pub(super) fn rename(&self, to: &Self) -> io::Result<()> {
-        let (from_directory, to_directory) = (&*self.directory.file, &*to.directory.file);
-        Ok(rustix::fs::renameat(from_directory, self.name(), to_directory, to.name())?)
+        Ok(rustix::fs::renameat(&self.directory.file, self.name(), &to.directory.file, to.name())?)
     }
 
     /// Gives the file another name.
     pub(crate) fn link(&self, to: &Self) -> io::Result<()> {
-        let (from_directory, to_directory) = (&*self.directory.file, &*to.directory.file);
-        Ok(rustix::fs::linkat(from_directory, self.name(), to_directory, to.name(), AtFlags::empty())?)
+        Ok(rustix::fs::linkat(
+            &self.directory.file,
+            self.name(),
+            &to.directory.file,
+            to.name(),
+            AtFlags::empty(),
+        )?)
     }
 
     pub(crate) fn remove(&self) -> io::Result<()> {
-        Ok(rustix::fs::unlinkat(&*self.directory.file, self.name(), AtFlags::empty())?)
+        Ok(rustix::fs::unlinkat(&self.directory.file, self.name(), AtFlags::empty())?)
     }
 }
 

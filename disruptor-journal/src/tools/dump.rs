@@ -32,10 +32,9 @@ pub fn dump(
     let (reader, damage) = Reader::open_up_to_damage(directory)?;
     let mut replay = reader.replay(from.unwrap_or_else(|| reader.first_sequence()))?;
     let mut events = 0;
-    while let Some(event) = replay.next_event()? {
-        if to.is_some_and(|to| event.sequence >= to) {
-            break;
-        }
+    while let Some(event) = replay.next_event()?
+        && to.is_none_or(|to| event.sequence < to)
+    {
         let written = match format {
             Format::Text => writeln!(out, "{} {}", event.sequence, event.bytes.escape_ascii()),
             Format::JsonLines => json_line(out, &event),

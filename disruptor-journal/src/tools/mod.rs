@@ -140,10 +140,8 @@ pub fn verify(directory: &Path, mut progress: impl FnMut(u64)) -> Result<Verifie
             verified.frames += 1;
             let mut rest = reader.body(at, &frame)?;
             for _ in 0..frame.count {
-                let Some((_, behind)) = split_event(rest) else {
-                    return Err(Error::damaged(&segment.path, at, "events", "an invalid event length"));
-                };
-                rest = behind;
+                (_, rest) = split_event(rest)
+                    .ok_or_else(|| Error::damaged(&segment.path, at, "events", "an invalid event length"))?;
                 verified.events += 1;
             }
             if !rest.is_empty() {

@@ -45,7 +45,7 @@ struct Draft {
 
 impl Draft {
     fn create(salvage: &Salvage, id: u64) -> Result<Self, Error> {
-        let head = salvage.remains(id)?.map_or_else(|| salvage.new_head(id), |old| *old.reader.head());
+        let head = salvage.remains(id)?.map_or_else(|| salvage.new_head(id), |old| old.reader.head);
         let path = Name::Unfinished.within(&salvage.directory);
         Ok(Self { file: storage::create(&path, "patch")?, path, head, at: HEAD })
     }
@@ -104,7 +104,13 @@ impl Draft {
         let _ = modified.map(|time| self.file.set_modified(time));
         storage::sync(&self.file, &self.path, "patch")?;
         remove_index(&segment, head.id, "patch")?;
-        keep_as_cut(&segment)?;
+        // The old file keeps its own name until it is replaced, because its intact frames may be the only
+        // copy of events that another damaged journal needs.
+        match segment.link(&free_name(&segment)) {
+            Ok(()) => storage::sync_directory(segment.directory(), "patch")?,
+            // Without hard links, a crash before the replacement leaves another gap, but erases nothing.
+            Err(_) => set_aside(&segment)?,
+        }
         storage::rename(&self.path, &segment, "patch")
     }
 }
@@ -113,16 +119,6 @@ impl Drop for Draft {
     fn drop(&mut self) {
         // The next writer removes it otherwise.
         let _ = self.path.remove();
-    }
-}
-
-/// Gives a segment a second name that ends with `.cut`. It keeps its own name until it is replaced, because
-/// its intact frames may be the only copy of events that another damaged journal needs.
-fn keep_as_cut(segment: &Entry) -> Result<(), Error> {
-    match segment.link(&free_name(segment)) {
-        Ok(()) => storage::sync_directory(segment.directory(), "patch"),
-        // Without hard links, a crash before the replacement leaves another gap, but erases nothing.
-        Err(_) => set_aside(segment),
     }
 }
 

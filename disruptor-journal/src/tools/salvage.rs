@@ -95,8 +95,7 @@ impl Salvage {
         let directory = Directory::open(directory)?;
         let recorded = progress::Record::find(&directory);
         let listed = Listing::of(&directory)?.segments;
-        let journal_of =
-            |(id, path): &(u64, Entry)| Some(SegmentReader::open(path, *id).ok()?.head().journal);
+        let journal_of = |(id, path): &(u64, Entry)| Some(SegmentReader::open(path, *id).ok()?.head.journal);
         let Some(journal) = listed.iter().find_map(journal_of).or(recorded.map(|it| it.journal)) else {
             return Err(Error::NoJournal { path: directory.path().to_owned() });
         };
@@ -116,7 +115,7 @@ impl Salvage {
         let path = Name::Segment(id).within(&self.directory);
         let head = match SegmentReader::open(&path, id) {
             Err(error @ Error::Version { .. }) => return Err(error),
-            opened => opened.ok().map(|reader| *reader.head()).filter(|head| head.journal == self.journal),
+            opened => opened.ok().map(|reader| reader.head).filter(|head| head.journal == self.journal),
         };
         let reader = SegmentReader::open_damaged(&path, head.unwrap_or_else(|| self.new_head(id)))?;
         Ok(Some(Remains { reader, is_head_intact: head.is_some(), at: HEAD }))
@@ -128,10 +127,20 @@ impl Salvage {
     /// # Errors
     /// [`Error::Io`], [`Error::Version`].
     pub fn read(&self, from: Sequence, mut take: impl FnMut(&[u8]) -> bool) -> Result<(), Error> {
+        // Begin in the last segment whose first intact frame isn't after `from`.
+        let mut start = 0;
+        for &id in self.segments.iter().rev() {
+            if let Some(mut remains) = self.remains(id)?
+                && remains.next_frame()?.is_some_and(|(_, frame)| frame.first <= from)
+            {
+                start = id;
+                break;
+            }
+        }
         let mut next = from;
-        for id in self.ids_from(self.find_segment(from)?) {
+        for id in self.ids_from(start) {
             let Some(mut remains) = self.remains(id)? else { continue };
-            let index = index_file::read(remains.reader.path(), self.journal, id);
+            let index = index_file::read(&remains.reader.path, self.journal, id);
             remains.at = index.and_then(|index| index.at_or_before(next)).unwrap_or(HEAD);
             while let Some((offset, frame)) = remains.next_frame()? {
                 if frame.first > next {
@@ -170,17 +179,6 @@ impl Salvage {
             }
         }
         Ok(())
-    }
-
-    /// Returns the last segment whose first intact frame isn't after this sequence, or 0.
-    fn find_segment(&self, sequence: Sequence) -> Result<u64, Error> {
-        for id in self.segments.iter().rev() {
-            let first = self.remains(*id)?.map(|mut remains| remains.next_frame()).transpose()?.flatten();
-            if first.is_some_and(|(_, frame)| frame.first <= sequence) {
-                return Ok(*id);
-            }
-        }
-        Ok(0)
     }
 
     fn ids_from(&self, first: u64) -> RangeInclusive<u64> {
@@ -250,8 +248,8 @@ impl Salvage {
                 is_broken |= gap.start.segment > 0;
                 continue;
             };
-            let is_first = gap.start.segment == 0;
-            if is_first && !(remains.is_head_intact && matches!(remains.reader.look(HEAD)?, Stand::Frame(_)))
+            if gap.start.segment == 0
+                && !(remains.is_head_intact && matches!(remains.reader.look(HEAD)?, Stand::Frame(_)))
             {
                 return Ok(Some(gap));
             }
@@ -270,7 +268,7 @@ impl Salvage {
                 gap.start = Place { segment: id, offset: remains.at };
                 gap.epoch = frame.epoch;
             }
-            is_broken |= remains.reader.has_bad_block();
+            is_broken |= remains.reader.has_bad_block;
         }
         gap.events.end = gap.events.end.max(self.durable);
         Ok((is_broken || !gap.events.is_empty()).then_some(gap))

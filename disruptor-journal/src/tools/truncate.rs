@@ -62,10 +62,8 @@ impl Truncation {
         let lock = WriterLock::take(&directory)?;
         let listing = Listing::of(&directory)?;
         let mut survey = recover::survey_up_to_damage(&directory, Check::All, &mut |_| {})?;
-        let mut unreadable_oldest = None;
-        if recover::is_oldest_unreadable(&survey.segments) {
-            unreadable_oldest = Some(survey.segments.remove(0).head.id);
-        }
+        let unreadable_oldest =
+            recover::is_oldest_unreadable(&survey.segments).then(|| survey.segments.remove(0).head.id);
         let (first, readable) = (survey.segments[0].first, survey.chain.next());
         let to = to.unwrap_or(readable);
         if to < first {
@@ -145,18 +143,15 @@ impl Truncation {
         let progress = if self.offset == HEAD { 0 } else { self.end };
         end_followers(self.path.directory(), self.journal, progress)?;
         let mut kept = Vec::new();
-        // Start with the last file, so that an interruption leaves no gap.
-        for path in self.behind.iter().rev().chain(&self.snapshots) {
+        let mut set_aside = |path: &Entry| {
             let cut = free_name(path);
-            storage::rename(path, &cut, "truncate")?;
-            kept.push(cut.to_path_buf());
-        }
+            storage::rename(path, &cut, "truncate").map(|()| kept.push(cut.to_path_buf()))
+        };
+        // Start with the last file, so that an interruption leaves no gap.
+        self.behind.iter().rev().chain(&self.snapshots).try_for_each(&mut set_aside)?;
         if let Some(id) = self.unreadable_oldest {
             remove_index(&self.path, id, "truncate")?;
-            let oldest = Name::Segment(id).within(self.path.directory());
-            let cut = free_name(&oldest);
-            storage::rename(&oldest, &cut, "truncate")?;
-            kept.push(cut.to_path_buf());
+            set_aside(&Name::Segment(id).within(self.path.directory()))?;
         }
         storage::unshare(&self.path)?;
         let file = storage::open(&self.path)?;

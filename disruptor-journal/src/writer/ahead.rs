@@ -27,16 +27,9 @@ pub(super) struct Ahead {
     entries: usize,
     /// The segments that the batch has filled, each with the offset of the batch's first frame. The first
     /// segment is pinned, so retention can't remove it or any later segment.
-    left: Vec<(Segment, u64)>,
+    pub(super) left: Vec<(Segment, u64)>,
     /// True if the batch was discarded. The part that is already written must be removed.
     pub(super) is_discarded: bool,
-}
-
-impl Ahead {
-    /// The segments that the batch has filled.
-    pub(super) fn left(&self) -> impl Iterator<Item = &Segment> {
-        self.left.iter().map(|(segment, _)| segment)
-    }
 }
 
 impl Writer {
@@ -52,7 +45,7 @@ impl Writer {
         self.take_back()?;
         // Lower the threshold for early writes, so that an idle disk gets work sooner. While the disk is
         // busy, wait for a full piece, because large writes are more efficient.
-        self.batch.piece_from(self.piece / 4);
+        self.batch.piece = self.piece / 4;
         if self.batch.fit(u64::MAX).1 < self.piece as u64 && self.early_writer.is_busy()? {
             return Ok(());
         }
@@ -61,10 +54,11 @@ impl Writer {
         let (fitting, length) = self.batch.fit(room);
         let rest = self.batch.fit(u64::MAX).1 - length;
         if fitting < count {
-            let is_first = self.ahead.as_ref().is_none_or(|ahead| ahead.left.is_empty());
             // Give up for now if the batch has already changed segments once, or if the remaining frames
             // might not fit into the next segment. Any segment has room for a frame of `most` bytes.
-            if !is_first || rest > self.batch.most() as u64 {
+            if self.ahead.as_ref().is_some_and(|ahead| !ahead.left.is_empty())
+                || rest > self.batch.most() as u64
+            {
                 return Ok(());
             }
         }
@@ -72,7 +66,7 @@ impl Writer {
         self.ahead.get_or_insert_with(|| Ahead {
             first,
             at: self.at,
-            entries: self.index.entries().len(),
+            entries: self.index.0.len(),
             left: Vec::new(),
             is_discarded: false,
         });
@@ -142,7 +136,7 @@ impl Writer {
             zeroes::fill(segment, *at..segment.size)?;
         }
         zeroes::fill(&self.segment, ahead.at..self.at)?;
-        self.index.truncate(ahead.entries);
+        self.index.0.truncate(ahead.entries);
         (self.at, self.written) = (ahead.at, ahead.first);
         self.batch.go_to(&self.segment.lead(self.at)?);
         self.end_ahead();

@@ -67,7 +67,7 @@ pub(crate) struct Batch {
     /// The usual values of `enough` and `most`, while the open frame holds joined events.
     joined: Option<(usize, usize)>,
     /// Completed frames are written before the batch ends once they total this many bytes.
-    piece: usize,
+    pub(super) piece: usize,
 }
 
 /// Why an event was rejected.
@@ -80,7 +80,6 @@ impl Batch {
     /// An empty batch. Frames end at `enough` bytes and never exceed `most`; completed frames are written
     /// early once they total `piece` bytes.
     pub(super) fn new(enough: usize, most: usize, piece: usize) -> Self {
-        let enough = enough.min(most);
         Self {
             bytes: Buffer::new(),
             begin: 0,
@@ -89,16 +88,11 @@ impl Batch {
             start: 0,
             first: 0,
             count: 0,
-            enough,
+            enough: enough.min(most),
             most,
             joined: None,
             piece,
         }
-    }
-
-    /// Sets the total size at which completed frames are written early.
-    pub(super) fn piece_from(&mut self, piece: usize) {
-        self.piece = piece;
     }
 
     /// True if the batch has no events.

@@ -1,8 +1,6 @@
 //! The journal's background thread. It creates segments in advance, performs the syncs that the stage doesn't
 //! perform itself, and applies retention.
 
-use std::fs::File;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, SyncSender, TryRecvError};
 use std::thread::{self, JoinHandle};
@@ -29,24 +27,26 @@ const STACK_BYTES: usize = 512 << 10;
 /// Longer intervals are shortened to this, so that a deadline can't overflow.
 const MAX_SYNC_INTERVAL: Duration = Duration::from_secs(365 * 24 * 3600);
 
+type Reply<T> = SyncSender<Result<T, Error>>;
+
 /// A request to the helper.
 enum Task {
     /// Create the next segment immediately, with at least this many bytes.
-    Make(u64, SyncSender<Result<Segment, Error>>),
-    /// Create the next segment with the smallest size, because the disk has no room for more.
-    MakeSmallest(SyncSender<Result<Segment, Error>>),
+    Make(u64, Reply<Segment>),
+    /// Create the next segment with the smallest size, because `Make` has failed on a full disk.
+    MakeSmallest(Reply<Segment>),
     /// Zero the current segment at least up to this offset, and reply with the offset that was reached.
-    Fill(u64, SyncSender<Result<u64, Error>>),
+    Fill(u64, Reply<u64>),
     /// A segment was sealed with `used` bytes after `syncs` syncs, and the writer has rolled to `current`.
     Full { full: SealedSegment, used: u64, syncs: u64, index: Index, current: Segment },
     /// Sync everything that is written, and reply.
-    Sync(SyncSender<Result<(), Error>>),
+    Sync(Reply<()>),
     /// Apply retention. The segment with this number is known to have a durable frame.
     Retain(Option<u64>),
     /// Reply whether a segment is being prepared.
-    IsBusy(SyncSender<Result<bool, Error>>),
+    IsBusy(Reply<bool>),
     /// Reply with the state that the next helper thread needs in order to continue.
-    Report(SyncSender<Result<Report, Error>>),
+    Report(Reply<Report>),
     /// End the thread.
     End,
 }
@@ -65,8 +65,12 @@ pub(crate) struct HelperHandle(Sender<Task>);
 impl HelperHandle {
     /// Syncs everything that is written.
     pub(crate) fn sync(&self) -> Result<(), Error> {
+        self.ask(Task::Sync)
+    }
+
+    fn ask<T>(&self, task: impl FnOnce(Reply<T>) -> Task) -> Result<T, Error> {
         let (answer, answered) = mpsc::sync_channel(1);
-        self.0.send(Task::Sync(answer)).map_err(|_| gone())?;
+        self.0.send(task(answer)).map_err(|_| gone())?;
         answered.recv().map_err(|_| gone())?
     }
 
@@ -82,7 +86,7 @@ impl HelperHandle {
 #[derive(Debug)]
 pub(crate) struct Helper {
     line: Option<HelperHandle>,
-    ready: Ready,
+    pub(super) ready: Ready,
     /// The reply to the last request for zeroes that the writer hasn't waited for.
     fill_ahead: Option<Receiver<Result<u64, Error>>>,
     thread: Option<JoinHandle<()>>,
@@ -110,7 +114,6 @@ impl Helper {
             options: options.clone(),
             shared: Arc::clone(shared),
             supply: Supply::new(factory, current, ready.clone()),
-            unsynced: Vec::new(),
             current: current.clone(),
             full,
             failed: false,
@@ -129,10 +132,7 @@ impl Helper {
 
     /// Returns the next segment, which has at least `least` bytes.
     pub(crate) fn take(&self, least: u64) -> Result<Segment, Error> {
-        match self.ready.take(least) {
-            Some(segment) => Ok(segment),
-            None => self.ask(|answer| Task::Make(least, answer)),
-        }
+        self.ready.take(least).map_or_else(|| self.ask(|answer| Task::Make(least, answer)), Ok)
     }
 
     /// Returns the next segment, for a mark. Retention needs marks to free space, so on a full disk this
@@ -180,15 +180,8 @@ impl Helper {
         self.ask(Task::Report)
     }
 
-    /// Takes the next segment, if it has been prepared.
-    pub(super) fn take_prepared(&self) -> Option<Segment> {
-        self.ready.take(0)
-    }
-
-    fn ask<T>(&self, task: impl FnOnce(SyncSender<Result<T, Error>>) -> Task) -> Result<T, Error> {
-        let (answer, answered) = mpsc::sync_channel(1);
-        self.handle()?.0.send(task(answer)).map_err(|_| gone())?;
-        answered.recv().map_err(|_| gone())?
+    fn ask<T>(&self, task: impl FnOnce(Reply<T>) -> Task) -> Result<T, Error> {
+        self.handle()?.ask(task)
     }
 
     /// Tells the helper that a segment is full and that the writer has rolled to `current`.
@@ -229,8 +222,6 @@ struct Work {
     options: Options,
     shared: Arc<Shared>,
     supply: Supply,
-    /// Full segments that are not synced.
-    unsynced: Vec<Segment>,
     current: Segment,
     /// Full segments, oldest first.
     full: Vec<SealedSegment>,
@@ -246,7 +237,7 @@ impl Work {
             SyncPolicy::Batch | SyncPolicy::None => None,
         };
         let mut due = Instant::now();
-        loop {
+        while !self.ended {
             let mut left = None;
             if let Some(every) = every {
                 if due <= Instant::now() {
@@ -256,7 +247,7 @@ impl Work {
                 left = Some(due.saturating_duration_since(Instant::now()).max(Duration::from_micros(50)));
             }
             let task = match left {
-                _ if self.supply.is_busy() => tasks.try_recv().map_err(|error| match error {
+                _ if self.supply.is_due => tasks.try_recv().map_err(|error| match error {
                     TryRecvError::Empty => RecvTimeoutError::Timeout,
                     TryRecvError::Disconnected => RecvTimeoutError::Disconnected,
                 }),
@@ -264,48 +255,36 @@ impl Work {
                 Some(left) => tasks.recv_timeout(left),
             };
             match task {
-                Ok(Task::End) | Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Disconnected) => return,
                 Ok(task) => self.act(task, tasks),
-                Err(RecvTimeoutError::Timeout) if self.supply.is_busy() => self.supply.work(&self.current),
+                Err(RecvTimeoutError::Timeout) if self.supply.is_due => self.supply.work(&self.current),
                 Err(RecvTimeoutError::Timeout) => {}
-            }
-            if self.ended {
-                return;
             }
         }
     }
 
     fn act(&mut self, task: Task, tasks: &Receiver<Task>) {
         match task {
-            Task::Make(least, answer) => {
-                let _ = answer.send(self.supply.take(least));
-            }
+            Task::Make(least, answer) => _ = answer.send(self.supply.take(least)),
             Task::MakeSmallest(answer) => {
-                let _ = answer.send(self.supply.take_smallest());
+                _ = answer.send(self.supply.factory.complete(self.supply.id, Options::SMALLEST_SEGMENT))
             }
-            Task::Fill(to, answer) => {
-                let _ = answer.send(self.supply.fill(&self.current, to));
-            }
+            Task::Fill(to, answer) => _ = answer.send(self.supply.fill(&self.current, to)),
             Task::Full { full, used, syncs, index, current } => {
                 self.supply.factory.plan_fill(used, syncs);
                 self.supply.factory.plan_for(total_bytes(&self.full));
                 self.supply.advance(&current, (used < full.size).then_some(used));
                 let before = std::mem::replace(&mut self.current, current);
+                let SegmentFactory { directory, journal, .. } = &self.supply.factory;
                 // Ignore errors, because a missing index only makes replays slower.
-                let _ = index_file::write(
-                    &self.supply.factory.directory,
-                    self.supply.factory.journal,
-                    full.id,
-                    &index,
-                );
+                let _ = index_file::write(directory, *journal, full.id, &index);
                 if matches!(self.options.retention, Retention::Age(_)) {
                     // The next writer takes the segment's age from this. Without it, the segment stays longer.
                     let _ = before.file.set_modified(full.ended);
                 }
                 self.full.push(full);
                 if self.options.sync != SyncPolicy::Batch {
-                    self.unsynced.push(before);
-                    self.sync_full();
+                    self.sync_to(&before, full.end);
                 }
                 self.retain(None);
             }
@@ -315,29 +294,20 @@ impl Work {
                 if self.options.sync != SyncPolicy::Batch {
                     self.sync_and_tell(tasks);
                 }
-                let failed = || Err(Error::Failed("a sync has failed".to_owned()));
-                let _ = answer.send(if self.failed { failed() } else { Ok(()) });
+
+                let _ = answer.send(if self.failed {
+                    Err(Error::Failed("a sync has failed".to_owned()))
+                } else {
+                    Ok(())
+                });
             }
             Task::Retain(begun) => self.retain(begun),
-            Task::IsBusy(answer) => {
-                let _ = answer.send(Ok(self.supply.is_busy()));
-            }
+            Task::IsBusy(answer) => _ = answer.send(Ok(self.supply.is_due)),
             Task::Report(answer) => {
                 let _ = answer
                     .send(Ok(Report { full: self.full.clone(), filled: self.supply.filled(&self.current) }));
             }
             Task::End => self.ended = true,
-        }
-    }
-
-    /// Syncs full segments.
-    fn sync_full(&mut self) {
-        let end = self.full.last().map_or(0, |last| last.end);
-        for segment in std::mem::take(&mut self.unsynced) {
-            self.sync_to(&segment, None);
-        }
-        if !self.failed {
-            self.shared.sync(end);
         }
     }
 
@@ -349,17 +319,17 @@ impl Work {
             self.act(task, tasks);
         }
         if written > self.shared.durable() {
-            self.sync_to(&self.current.clone(), Some(written));
+            self.sync_to(&self.current.clone(), written);
         }
     }
 
     /// Syncs a segment, and never retries if that fails. On success, everything below `durable` is on disk.
-    fn sync_to(&mut self, segment: &Segment, durable: Option<Sequence>) {
+    fn sync_to(&mut self, segment: &Segment, durable: Sequence) {
         if self.failed {
             return;
         }
-        match sync(&segment.file, &segment.path) {
-            Ok(()) => durable.into_iter().for_each(|durable| self.shared.sync(durable)),
+        match sync(segment) {
+            Ok(()) => self.shared.sync(durable),
             Err(error) => {
                 self.failed = true;
                 self.shared.fail(error);
@@ -379,7 +349,7 @@ impl Work {
 }
 
 /// Syncs a segment's frames. Fails if the file has been deleted, because its events are then lost.
-pub(super) fn sync(file: &File, path: &Path) -> Result<(), Error> {
+pub(super) fn sync(Segment { file, path, .. }: &Segment) -> Result<(), Error> {
     storage::sync(file, path, "frame")?;
     storage::is_linked(file, path)
 }

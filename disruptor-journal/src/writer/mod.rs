@@ -43,7 +43,7 @@ pub(crate) struct Writer {
     next: Sequence,
     /// All events below this sequence are written.
     written: Sequence,
-    segment: Segment,
+    pub(crate) segment: Segment,
     /// The sequence of the segment's first event.
     segment_first: Sequence,
     /// The offset of the next frame in the segment.
@@ -53,8 +53,8 @@ pub(crate) struct Writer {
     /// The latest time of an event, if events are dated.
     pub(crate) newest: Option<SystemTime>,
     index: Index,
-    helper: Helper,
-    shared: Arc<Shared>,
+    pub(crate) helper: Helper,
+    pub(crate) shared: Arc<Shared>,
     /// The written part of a batch that hasn't ended.
     ahead: Option<Ahead>,
     early_writer: EarlyWriter,
@@ -137,14 +137,6 @@ impl Writer {
         self.batch.is_empty() && self.ahead.as_ref().is_none_or(|ahead| ahead.is_discarded)
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.shared
-    }
-
-    pub(crate) fn helper(&self) -> &Helper {
-        &self.helper
-    }
-
     /// Appends an event to the batch.
     #[inline(always)]
     pub(crate) fn push(
@@ -177,8 +169,7 @@ impl Writer {
         match refused {
             Refused::Encode(source) => Error::Encode { sequence, source },
             Refused::TooLarge(bytes) => {
-                let most = self.batch.most() - frame::EVENT_HEAD;
-                Error::TooLarge { sequence, bytes, most }
+                Error::TooLarge { sequence, bytes, most: self.batch.most() - frame::EVENT_HEAD }
             }
         }
     }
@@ -249,13 +240,13 @@ impl Writer {
     /// Makes everything that is written durable.
     fn sync(&mut self) -> Result<(), Error> {
         self.early_writer.finish()?;
-        for segment in self.ahead.iter().flat_map(Ahead::left) {
-            helper::sync(&segment.file, &segment.path)?;
+        for (segment, _) in self.ahead.iter().flat_map(|ahead| &ahead.left) {
+            helper::sync(segment)?;
         }
-        helper::sync(&self.segment.file, &self.segment.path)?;
+        helper::sync(&self.segment)?;
         self.syncs += 1;
         // A large batch is often followed by another one, so begin to write it early.
-        self.batch.piece_from(if self.ahead.is_some() { self.piece / 4 } else { self.piece });
+        self.batch.piece = if self.ahead.is_some() { self.piece / 4 } else { self.piece };
         self.end_ahead();
         self.shared.write(self.written);
         self.shared.sync(self.written);
@@ -290,8 +281,7 @@ impl Writer {
         self.batch.write_blocks(count, |bytes| {
             // The padding may extend past the end of the segment.
             let bytes = &bytes[..bytes.len().min((lead + room) as usize)];
-            let end = from + bytes.len() as u64;
-            self.helper.fill(&mut self.segment, end)?;
+            self.helper.fill(&mut self.segment, from + bytes.len() as u64)?;
             self.segment.write("frame", bytes, from)
         })?;
         self.place(count);
@@ -343,10 +333,6 @@ impl Writer {
         (self.segment, self.segment_first, self.at) = (next, self.written, HEAD);
         self.batch.go_to(&[]);
         Ok(())
-    }
-
-    pub(crate) fn segment_bytes(&self) -> u64 {
-        self.segment.size
     }
 
     /// The events that are written to the current segment.
@@ -402,6 +388,6 @@ impl Writer {
             next: self.next,
         };
         let current = Segment { filled: report.filled, ..self.segment.clone() };
-        Ok((start, Segments { full: report.full, current, prepared: self.helper.take_prepared() }))
+        Ok((start, Segments { full: report.full, current, prepared: self.helper.ready.take(0) }))
     }
 }

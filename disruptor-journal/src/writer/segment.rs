@@ -39,15 +39,11 @@ pub(crate) struct Segment {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClosedSegment {
     id: u64,
-    size: u64,
+    pub(crate) size: u64,
     filled: u64,
 }
 
 impl ClosedSegment {
-    pub(crate) fn size(self) -> u64 {
-        self.size
-    }
-
     /// Returns how many bytes the disk must have free for a writer at this offset to make progress.
     pub(crate) fn needed_bytes(self, at: u64, has_next: bool, factory: &SegmentFactory) -> u64 {
         let for_next_piece = if self.filled.saturating_sub(at) >= factory.piece {
@@ -77,9 +73,7 @@ impl Segment {
 
     /// Opens an existing segment.
     pub(crate) fn open(path: &Entry, head: &segment::SegmentHead, directly: bool) -> Result<Self, Error> {
-        let file = storage::open(path)?;
-        let opened = Self::of(head.id, file, path, head.size, directly);
-        Ok(Self { filled: head.size, ..opened })
+        Ok(Self { filled: head.size, ..Self::of(head.id, storage::open(path)?, path, head.size, directly) })
     }
 
     /// Creates a segment from this open file, with no part zeroed yet.
@@ -99,17 +93,13 @@ impl Segment {
     ) -> Result<Self, Error> {
         let mut segment = Self::open(path, head, directly)?;
         let from = end.next_multiple_of(BLOCK as u64);
-        let is_own = !storage::has_other_name(&segment.file);
-        if is_own && from < segment.size && zeroes::has_holes(&segment.file, path, segment.size)? {
+        if !storage::has_other_name(&segment.file)
+            && from < segment.size
+            && zeroes::has_holes(&segment.file, path, segment.size)?
+        {
             segment.filled = from;
         }
         Ok(segment)
-    }
-
-    /// Reopens the segment with a separate file descriptor. The kernel reports a failed write only once per
-    /// open file, and the writer's sync must see that error.
-    pub(super) fn reopened(&self) -> Result<Self, Error> {
-        Ok(Self { file: storage::open(&self.path)?.into(), ..self.clone() })
     }
 
     /// The number of bytes that are still to be zeroed.
@@ -262,7 +252,7 @@ impl SegmentFactory {
     /// Makes a whole segment from a new file.
     pub(super) fn complete(&self, id: u64, size: u64) -> Result<Segment, Error> {
         let mut draft = self.create(id, size)?;
-        while !draft.is_filled() {
+        while draft.segment.unfilled() > 0 {
             draft.fill_piece(self.piece)?;
         }
         draft.finish(self)
@@ -303,8 +293,7 @@ impl SegmentFactory {
 
     fn create(&self, id: u64, size: u64) -> Result<Draft, Error> {
         let path = Name::Unfinished.within(&self.directory);
-        let file = storage::create(&path, "segment")?;
-        let segment = Segment::of(id, file, &path, size, self.direct);
+        let segment = Segment::of(id, storage::create(&path, "segment")?, &path, size, self.direct);
         let filled = if self.filled { 0 } else { size };
         let draft =
             Draft { segment: Segment { filled, fallocates: self.fallocates, ..segment }, recycled: false };
@@ -317,20 +306,12 @@ impl SegmentFactory {
 /// events.
 #[derive(Debug)]
 pub(super) struct Draft {
-    segment: Segment,
+    pub(super) segment: Segment,
     /// True if the file is recycled from another segment.
     recycled: bool,
 }
 
 impl Draft {
-    pub(super) fn unfilled(&self) -> u64 {
-        self.segment.unfilled()
-    }
-
-    pub(super) fn is_filled(&self) -> bool {
-        self.segment.filled == self.segment.size
-    }
-
     /// Zeroes the next piece, unless the whole file is already zeroed. The last piece is synced together with
     /// the head.
     pub(super) fn fill_piece(&mut self, piece: u64) -> Result<(), Error> {
@@ -347,14 +328,14 @@ impl Draft {
 
     /// Writes the head and gives the file its final name. When this returns, both are durable.
     pub(super) fn finish(self, factory: &SegmentFactory) -> Result<Segment, Error> {
-        let Segment { id, size, path, .. } = &self.segment;
+        let Segment { id, size, path, file, .. } = &self.segment;
         let what = if self.recycled { "recycle" } else { "segment" };
         let (journal, made, recycled) = (factory.journal, SystemTime::now(), self.recycled);
         let mut bytes = segment::SegmentHead { journal, id: *id, size: *size, made, recycled }.to_bytes();
         // Zero the position of the first frame, so that a stale frame isn't mistaken for a current frame.
         bytes.resize(bytes.len() + frame::HEAD as usize, 0);
-        storage::write_at(&self.segment.file, path, what, &bytes, 0)?;
-        storage::sync(&self.segment.file, path, what)?;
+        storage::write_at(file, path, what, &bytes, 0)?;
+        storage::sync(file, path, what)?;
         let placed = Name::Segment(*id).within(&factory.directory);
         storage::rename(path, &placed, what)?;
         Ok(Segment { path: placed, ..self.segment.clone() })

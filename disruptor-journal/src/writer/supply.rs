@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::segment::{FIRST_SEGMENT_BYTES, Segment, SegmentFactory};
 use crate::error::Error;
-use crate::options::Options;
+
 use crate::storage;
 
 /// Holds the prepared next segment until the writer takes it.
@@ -37,9 +37,9 @@ pub(super) struct Supply {
     /// The current segment, once it has needed more zeroes.
     filling: Option<Segment>,
     /// Whether the next segment is still to be prepared.
-    is_due: bool,
+    pub(super) is_due: bool,
     /// The number of the next segment, and its size.
-    id: u64,
+    pub(super) id: u64,
     size: u64,
     ready: Ready,
 }
@@ -66,10 +66,6 @@ impl Supply {
         self.filling.as_ref().unwrap_or(current).filled
     }
 
-    pub(super) fn is_busy(&self) -> bool {
-        self.is_due
-    }
-
     /// Prepares the next segment. After a failure, that is tried again when the writer needs it.
     pub(super) fn work(&mut self, current: &Segment) {
         self.is_due = false;
@@ -86,7 +82,9 @@ impl Supply {
     pub(super) fn fill(&mut self, current: &Segment, to: u64) -> Result<u64, Error> {
         let segment = match &mut self.filling {
             Some(segment) => segment,
-            none => none.insert(current.reopened()?),
+            // The kernel reports a failed write only once per open file, and the writer's sync must see that
+            // error.
+            none => none.insert(Segment { file: storage::open(&current.path)?.into(), ..current.clone() }),
         };
         assert!(to <= segment.size, "the writer stays within its segment");
         while segment.filled < to {
@@ -105,16 +103,11 @@ impl Supply {
         self.make()
     }
 
-    /// Returns the smallest possible next segment. Call this only after [`take`](Self::take) has failed.
-    pub(super) fn take_smallest(&self) -> Result<Segment, Error> {
-        self.factory.complete(self.id, Options::SMALLEST_SEGMENT)
-    }
-
     /// Creates the next segment, and zeroes its first piece.
     fn make(&mut self) -> Result<Segment, Error> {
         self.is_due = false;
         let mut draft = self.factory.begin(self.id, self.size)?;
-        self.factory.check_room(draft.unfilled().min(self.factory.piece))?;
+        self.factory.check_room(draft.segment.unfilled().min(self.factory.piece))?;
         draft.fill_piece(self.factory.piece)?;
         draft.finish(&self.factory)
     }
@@ -123,6 +116,7 @@ impl Supply {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::options::Options;
     use crate::storage::Directory;
     use crate::writer::segment::zeroes::PIECE;
 
@@ -136,7 +130,7 @@ mod tests {
         let mut supply = Supply::new(factory, &first, Ready::default());
         supply.size = size;
         supply.work(&first);
-        assert!(!supply.is_busy());
+        assert!(!supply.is_due);
         let next = supply.take(0).expect("there is room");
         assert_eq!((next.size, next.filled), (size, PIECE));
         supply.advance(&next, None);

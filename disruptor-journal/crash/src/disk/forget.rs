@@ -1,7 +1,7 @@
 //! Undoes every change that no completed sync has made durable.
 
-use std::collections::{BTreeMap, HashMap};
-use std::fs::{self, File, OpenOptions};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::fs::{self, OpenOptions};
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -43,10 +43,9 @@ pub(crate) fn forget(
 ) -> Result<(), Error> {
     let path = report.join(LOG);
     let log = match fs::read(&path) {
-        Ok(log) => log,
         // The program hasn't touched the disk.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(Error::io("read", &path)(error)),
+        log => log.map_err(Error::io("read", &path))?,
     };
     let mut rest = &log[..];
     let records: Vec<Record<'_>> = std::iter::from_fn(|| Record::decode(&mut rest)).collect();
@@ -64,11 +63,10 @@ pub(crate) fn forget(
     let covered = covered(&records, is_ignored);
     let mut writes: BTreeMap<u64, Vec<Write<'_>>> = BTreeMap::new();
     for (record, covered) in records.iter().zip(&covered) {
-        if let Record::Write { node, before, offset, length, old } = record
+        if let Record::Write { node, before, offset, length, old } = *record
             && !covered
         {
-            let write = Write { before: *before, offset: *offset, length: *length, old };
-            writes.entry(*node).or_default().push(write);
+            writes.entry(node).or_default().push(Write { before, offset, length, old });
         }
     }
     for (node, writes) in writes {
@@ -79,7 +77,10 @@ pub(crate) fn forget(
     let changes: Vec<&Record<'_>> = records
         .iter()
         .zip(&covered)
-        .filter(|(record, covered)| !**covered && is_of_directory(record))
+        .filter(|(record, covered)| {
+            !**covered
+                && matches!(record, Record::Create { .. } | Record::Rename { .. } | Record::Remove { .. })
+        })
         .map(|(record, _)| record)
         .collect();
     // File systems log directory changes in order, so only the most recent changes can be lost.
@@ -88,10 +89,6 @@ pub(crate) fn forget(
         undo_change(report, change)?;
     }
     Ok(())
-}
-
-fn is_of_directory(record: &Record<'_>) -> bool {
-    matches!(record, Record::Create { .. } | Record::Rename { .. } | Record::Remove { .. })
 }
 
 /// Returns, for each record, whether a completed sync has made its change durable.
@@ -149,17 +146,18 @@ fn undo_writes(path: &Path, writes: &[Write<'_>], mut random: Option<&mut Random
     let now = file.metadata()?.len();
     let blocks =
         writes.iter().flat_map(|write| write.offset / BLOCK..(write.offset + write.length).div_ceil(BLOCK));
-    let mut blocks: Vec<u64> = blocks.collect();
-    blocks.sort_unstable();
-    blocks.dedup();
-    for block in blocks {
+    for block in BTreeSet::from_iter(blocks) {
         let block = block * BLOCK..(block + 1) * BLOCK;
         let touching: Vec<&Write<'_>> =
             writes.iter().filter(|write| !overlap(&block, write).is_empty()).collect();
         // Choose how many of the writes to this block have reached the disk. The later ones are undone.
         let reached = random.as_mut().map_or(0, |random| random.below(touching.len() + 1));
         for write in touching[reached..].iter().rev() {
-            restore(&file, write, overlap(&block, write))?;
+            let bytes = overlap(&block, write);
+            let mut old = write.old.get((bytes.start - write.offset) as usize..).unwrap_or_default().to_vec();
+            // Bytes after the old end of the file become zeroes.
+            old.resize((bytes.end - bytes.start) as usize, 0);
+            file.write_all_at(&old, bytes.start)?;
         }
     }
     let reached = random.map_or(0, |random| random.below(writes.len() + 1));
@@ -172,22 +170,9 @@ fn overlap(block: &Range<u64>, write: &Write<'_>) -> Range<u64> {
     start..block.end.min(write.offset + write.length).max(start)
 }
 
-/// Restores the old contents of these bytes. Bytes after the old end of the file become zeroes.
-fn restore(file: &File, write: &Write<'_>, bytes: Range<u64>) -> io::Result<()> {
-    let from = (bytes.start - write.offset) as usize;
-    let length = (bytes.end - bytes.start) as usize;
-    let mut old = write.old.get(from..).unwrap_or_default().to_vec();
-    old.resize(length, 0);
-    file.write_all_at(&old, bytes.start)
-}
-
 /// Undoes a directory change. If the change was logged but never made, there is nothing to do.
 fn undo_change(report: &Path, change: &Record<'_>) -> Result<(), Error> {
     let kept = |number: &u64| report.join(KEPT).join(number.to_string());
-    let unless_missing = |result: io::Result<()>| match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    };
     let (path, undone) = match change {
         Record::Create { path } if path.is_dir() => (path, fs::remove_dir_all(path)),
         Record::Create { path } => (path, fs::remove_file(path)),
@@ -200,5 +185,8 @@ fn undo_change(report: &Path, change: &Record<'_>) -> Result<(), Error> {
         }
         _ => return Ok(()),
     };
-    unless_missing(undone).map_err(Error::io("restore", path))
+    match undone {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        undone => undone.map_err(Error::io("restore", path)),
+    }
 }

@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
+
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
@@ -140,8 +140,7 @@ impl Log {
         if !path.exists() {
             return Ok(0);
         }
-        let kept = self.now() + 1;
-        let mut name = kept;
+        let mut name = self.now() + 1;
         // Another thread may have already used this number.
         while let Err(error) = fs::hard_link(path, self.directory.join(KEPT).join(name.to_string())) {
             if error.kind() != io::ErrorKind::AlreadyExists {
@@ -151,11 +150,6 @@ impl Log {
         }
         Ok(name)
     }
-}
-
-/// Returns the file's inode number, which stays the same when the file is renamed.
-pub(crate) fn node(file: &File) -> io::Result<u64> {
-    Ok(file.metadata()?.ino())
 }
 
 #[cfg(test)]

@@ -13,14 +13,14 @@
 mod forget;
 mod log;
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 pub(crate) use forget::{Forget, forget};
 pub(crate) use log::{KEPT, LOG};
-use log::{Log, Record, node};
+use log::{Log, Record};
 
 /// True under a [`Harness`](crate::Harness). Otherwise the functions of this module only perform the plain
 /// operation, so a program may bypass them.
@@ -34,18 +34,17 @@ pub fn is_logged() -> bool {
 /// # Errors
 /// Returns the OS error.
 pub fn create(path: &Path) -> io::Result<File> {
-    let open =
-        || OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
-    let Some(log) = Log::of_session() else {
-        return OpenOptions::new().read(true).write(true).create(true).truncate(true).mode(0o600).open(path);
+    let open = |truncates| {
+        File::options().read(true).write(true).create(true).truncate(truncates).mode(0o600).open(path)
     };
+    let Some(log) = Log::of_session() else { return open(true) };
     if path.exists() {
-        let file = open()?;
+        let file = open(false)?;
         set_len(&file, 0)?;
         return Ok(file);
     }
     let step = log.append(&Record::Create { path })?;
-    let file = open()?;
+    let file = open(false)?;
     log.done(step)?;
     Ok(file)
 }
@@ -70,7 +69,7 @@ pub fn writing(file: &File, offset: u64, length: u64) -> io::Result<Change> {
     let before = file.metadata()?.len();
     let mut old = vec![0; before.saturating_sub(offset).min(length) as usize];
     file.read_exact_at(&mut old, offset)?;
-    let record = Record::Write { node: node(file)?, before, offset, length, old: &old };
+    let record = Record::Write { node: file.metadata()?.ino(), before, offset, length, old: &old };
     Ok(Change(Some((log, log.append(&record)?))))
 }
 
@@ -108,8 +107,7 @@ pub fn sync(file: &File) -> io::Result<()> {
     // Under a harness, only the log decides what is durable, so tests don't have to wait for the disk.
     let Some(log) = Log::of_session() else { return file.sync_data() };
     let begun = log.now();
-    log.append(&Record::Sync { node: node(file)?, begun })?;
-    Ok(())
+    log.append(&Record::Sync { node: file.metadata()?.ino(), begun }).map(drop)
 }
 
 /// Renames a file, replacing any file with the new name.
@@ -154,7 +152,5 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
 /// Returns the OS error.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     let Some(log) = Log::of_session() else { return File::open(path)?.sync_all() };
-    let begun = log.now();
-    log.append(&Record::SyncDirectory { path, begun })?;
-    Ok(())
+    log.append(&Record::SyncDirectory { path, begun: log.now() }).map(drop)
 }

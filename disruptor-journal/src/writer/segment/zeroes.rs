@@ -21,14 +21,10 @@ const WRITE_BYTES: usize = 64 << 10;
 
 /// Writes zeroes and syncs them.
 pub(in crate::writer) fn fill(segment: &Segment, range: Range<u64>) -> Result<(), Error> {
-    let written =
-        write(segment, range.clone()).and_then(|()| storage::sync(&segment.file, &segment.path, "zeroes"));
-    if written.is_err() {
-        // Evict these pages, because their write-back has failed. Later writes (a retry, or frames) must not
-        // go to those cached pages.
-        storage::drop_from_memory(&segment.file, &segment.path, range);
-    }
-    written
+    // Evict the pages if their write-back fails. Later writes (a retry, or frames) must not go to them.
+    write(segment, range.clone())
+        .and_then(|()| storage::sync(&segment.file, &segment.path, "zeroes"))
+        .inspect_err(|_| storage::drop_from_memory(&segment.file, &segment.path, range))
 }
 
 /// Writes zeroes without syncing them. The caller must sync.
