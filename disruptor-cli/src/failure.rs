@@ -93,7 +93,7 @@ impl CommandError {
             anstream::eprintln!("{error}error:{error:#} {}", self.text);
         }
         if self.stored > 0 {
-            let events = crate::output::count(self.stored, "event");
+            let events = format!("{} event{}", self.stored, if self.stored == 1 { "" } else { "s" });
             anstream::eprintln!("note: {events} had been published before this error: don't resend them");
         }
         if let Some(text) = &self.help {

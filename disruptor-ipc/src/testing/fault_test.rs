@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::error::Error;
 use super::processes::Program;
 use super::rules::Rule;
-use super::run::{self, scratch};
+use super::run::{self, Setup, scratch};
 use super::schedule::{self, Mode, PRODUCER, Schedule};
 use super::trace::Trace;
 
@@ -14,11 +14,11 @@ use super::trace::Trace;
 /// [module](crate::testing).
 #[derive(Clone, Debug)]
 pub struct FaultTest {
-    pub(super) program: Program,
+    program: Program,
     stages: Vec<String>,
     reporting: Vec<String>,
     rules: Vec<Rule>,
-    pub(super) patience: Duration,
+    patience: Duration,
 }
 
 impl FaultTest {
@@ -136,6 +136,7 @@ impl FaultTest {
     /// # Errors
     /// As [`run`](Self::run), except for [`Error::Broken`].
     pub fn record(&self, schedule: &Schedule) -> Result<Trace, Error> {
-        run::record(self, schedule)
+        let setup = Setup { program: &self.program, processes: self.processes(), patience: self.patience };
+        run::record(&setup, schedule)
     }
 }

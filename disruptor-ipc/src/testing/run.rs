@@ -8,10 +8,9 @@ use std::time::{Duration, Instant};
 
 use disruptor_runtime::Sequence;
 
-use super::FaultTest;
 use super::error::Error;
 use super::process::Order;
-use super::processes::{End, NAME, Process};
+use super::processes::{End, NAME, Process, Program};
 use super::schedule::{Condition, Mode, PRODUCER, Schedule, Step};
 use super::trace::{Entry, Event, Trace};
 use crate::declaration::upstreams;
@@ -20,16 +19,20 @@ use crate::{Options, Ring, Status};
 /// The maximum delay between two polls of the processes.
 const MAX_SLEEP: Duration = Duration::from_millis(1);
 
+/// What a run needs to know of its test.
+pub(super) struct Setup<'a> {
+    pub(super) program: &'a Program,
+    pub(super) processes: Vec<&'a str>,
+    pub(super) patience: Duration,
+}
+
 /// Runs the steps in real processes, and returns what has happened.
-pub(super) fn record(test: &FaultTest, schedule: &Schedule) -> Result<Trace, Error> {
+pub(super) fn record(test: &Setup<'_>, schedule: &Schedule) -> Result<Trace, Error> {
     // A ring needs an in-memory file system.
     let folder = scratch(crate::options::DEFAULT_DIRECTORY.as_ref());
     fs::create_dir(&folder).map_err(Error::system("create a folder for the processes"))?;
-    let members = test
-        .processes()
-        .into_iter()
-        .map(|name| Member { name: name.to_owned(), ..Member::default() })
-        .collect();
+    let members =
+        test.processes.iter().map(|&name| Member { name: name.to_owned(), ..Member::default() }).collect();
     let mut run = Run {
         test,
         options: Options::new(NAME).folder(&folder),
@@ -89,7 +92,7 @@ impl From<Error> for Halt {
 }
 
 struct Run<'a> {
-    test: &'a FaultTest,
+    test: &'a Setup<'a>,
     options: Options,
     folder: PathBuf,
     members: Vec<Member>,
@@ -199,7 +202,7 @@ impl Run<'_> {
         member.lives += 1;
         let life = member.lives;
         let reports = self.folder.join(format!("{name}-{life}"));
-        Process::start(&self.test.program, (name, life), (&self.folder, &reports), self.is_free(), dies_at)
+        Process::start(self.test.program, (name, life), (&self.folder, &reports), self.is_free(), dies_at)
     }
 
     /// Kills a process, if it is still alive.
@@ -284,7 +287,7 @@ impl Run<'_> {
 
     /// Makes sure that every part has a process, and ends the stream.
     fn finish(&mut self) -> Result<(), Halt> {
-        for name in self.test.processes() {
+        for &name in &self.test.processes {
             let member = self.member(name)?;
             let is_doomed = member.process.as_ref().is_some_and(|process| process.is_doomed);
             if is_doomed || member.process.is_none() {
