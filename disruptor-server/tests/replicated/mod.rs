@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use disruptor_service::{Options, Retention};
 use rig::{BONUS, OUTPUTS, POISON, SERVICE, Sum, TIMER, Total, Trio};
 use serde_json::json;
-use testkit::{Locked, until, within};
+use testkit::{until, within};
 
 use crate::client::{Json, new_directory};
 
@@ -112,7 +112,7 @@ fn an_emptied_server_starts_from_a_snapshot_and_has_all_outputs() {
         trio.stop(2);
         // A Raft node writes its stamp until its last thread has ended, and holds this lock for as long.
         if let Ok(directory) = fs::File::open(trio.data(2).join("cluster.raft")) {
-            directory.locked();
+            directory.lock().expect("locked");
         }
         fs::remove_dir_all(trio.data(2)).expect("removed");
         let last = trio.add(0, 4);
@@ -500,7 +500,7 @@ fn a_backup_through_a_server_that_has_lost_its_data_and_its_peers_removes_no_cop
         for node in 0..3 {
             trio.stop(node);
             // A Raft node holds this lock until its last thread has ended.
-            fs::File::open(trio.data(node).join("cluster.raft")).expect("opened").locked();
+            fs::File::open(trio.data(node).join("cluster.raft")).expect("opened").lock().expect("locked");
         }
         fs::remove_dir_all(trio.data(2)).expect("removed");
         trio.start(2);
