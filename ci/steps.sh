@@ -106,9 +106,9 @@ step_lint() {
 }
 
 step_clippy() {
-  # `--all-targets` leaves out the test programs that have `test = false`.
-  cargo clippy --locked --workspace --lib --bins --tests --test '*' --examples --benches --all-features -- \
-    -D warnings
+  # `--all-targets` and `--tests` leave out the test programs that have `test = false`, even beside `--test`.
+  cargo clippy --locked --workspace --all-targets --all-features -- -D warnings
+  cargo clippy --locked --workspace --test '*' --all-features -- -D warnings
   # Code that exists only without a feature is in these libraries.
   cargo clippy -p disruptor-runtime -p disruptor-journal -p disruptor-engine -p disruptor-ipc -- -D warnings
 }
