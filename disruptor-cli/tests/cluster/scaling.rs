@@ -308,7 +308,7 @@ fn the_second_site_takes_over_and_the_first_returns_as_its_standby() {
         wait_for_payments(&first_site, 0);
         (3..5).for_each(|node| cluster.start(node));
         (0..10).for_each(|number| {
-            drop(first_site.service("bank").call::<u64>(&payment(number)).expect("a reply"))
+            first_site.service("bank").call::<u64>(&payment(number)).expect("a reply");
         });
         wait_for_payments(&first_site, 10);
         let is_standby = |client: &Client, name: &str| {
